@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use openraft::network::{RPCOption, RaftNetworkV2 as _};
+
 use super::bed_test::*;
+use super::network_dial::Lane;
 use super::*;
 
 fn usual(_: &mut RaftConfig) {}
@@ -85,6 +88,51 @@ async fn the_first_write_after_a_leaders_death_is_accepted_soon_and_it_catches_u
     assert!(began.elapsed() < Duration::from_secs(5));
     group.hosts[dead].start().await.unwrap();
     assert_eq!(group.agreed().await, ["before", "after"]);
+    group.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_manager_catches_up_without_another_write_though_its_streams_are_given_up_on_the_way() {
+    let mut group = Group::of(3, usual).await;
+    let large = "x".repeat(600_000);
+    for _ in 0..2 {
+        let away = (group.leader().await + 1) % 3;
+        group.hosts[away].stop().await;
+        let mut written = Vec::new();
+        for _ in 0..12 {
+            written.push(group.write(&large).await);
+        }
+        group.hosts[away].start().await.unwrap();
+        let links = &group.hosts[group.leader().await].raft().inner.links;
+        let back = group.hosts[away].raft();
+        eventually("it gets entries", || {
+            back.metrics().last_index >= Some(written[0])
+        })
+        .await;
+        // As when heartbeats come late on a busy machine: it is lost and back, and the stream to it begins anew.
+        links.broken(back.id(), Lane::Beat);
+        links.answered(back.id(), Lane::Beat);
+        eventually("it has the last entry", || {
+            back.applied_index() >= written.last().copied()
+        })
+        .await;
+    }
+    group.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_whose_answers_nobody_hears_takes_no_more_requests() {
+    let mut group = Group::of(2, usual).await;
+    let factory = &group.hosts[0].raft().inner.factory;
+    let mut network = factory.network(&group.hosts[1].manager(), Lane::Log);
+    let (requests, source) = futures::channel::mpsc::channel(1);
+    let answers = network
+        .stream_append(source, RPCOption::new(PATIENCE))
+        .await
+        .unwrap();
+    assert!(!requests.is_closed());
+    drop(answers);
+    assert!(requests.is_closed());
     group.stop().await;
 }
 

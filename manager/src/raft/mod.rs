@@ -15,6 +15,7 @@ mod machine;
 mod membership;
 mod network;
 mod network_dial;
+mod network_loan;
 mod network_serve;
 mod network_wire;
 mod nudge;

@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Status, Streaming};
 
 use super::network_dial::{Lane, Links};
+use super::network_loan::{Loan, lend};
 use super::network_wire::{
     AppendResult, append_out, append_result_in, snapshot_head_out, transfer_out, vote_in, vote_request_out,
     vote_response_in,
@@ -273,6 +274,7 @@ struct Answering<'s> {
     sent: Sent,
     // The target was lost and is back: this stream leads nowhere any more.
     returns: watch::Receiver<u64>,
+    _requests: Loan<AppendEntriesRequest<Types>>,
 }
 
 impl Answering<'_> {
@@ -342,12 +344,14 @@ impl RaftNetworkV2<Types> for Network {
             let network = &*self;
             let sent = Sent::default();
             let returns = network.links.returns_of(network.target.raft_id);
-            let responses = network.open_stream(input, &sent).await?;
+            let (loan, requests) = lend(input.boxed());
+            let responses = network.open_stream(requests, &sent).await?;
             let answering = Answering {
                 network,
                 responses,
                 sent,
                 returns,
+                _requests: loan,
             };
             let answers = futures::stream::unfold(Some(answering), |answering| async move {
                 let mut answering = answering?;
