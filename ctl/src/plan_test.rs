@@ -215,7 +215,7 @@ fn other_labels_of_a_config_are_no_new_version() {
 #[test]
 fn what_was_done_is_told_to_programs_change_by_change() {
     let mut done = deployed(vec![change("updated", None, None)], SpecNames::default());
-    done.changes[0].kept = [("replicas".to_owned(), "bob".to_owned())].into();
+    done.changes[0].scaled_by = Some("bob".to_owned());
     let lines = render::plan::done("shop", &done, &of(&done));
     let (change, accepted) = (&lines[0], &lines[1]);
     let words = |line: &serde_json::Value, key: &str| line[key].as_str().unwrap().to_owned();
@@ -265,7 +265,8 @@ fn what_stays_and_what_is_set_back_is_told_with_who_did_it() {
     let mut after = web();
     after.template.container.image = "nginx:2".to_owned();
     let mut told = change("updated", Some(web()), Some(after));
-    told.kept = [("replicas".to_owned(), "bob".to_owned())].into();
+    told.scaled_by = Some("bob".to_owned());
+    told.set_back = [("labels".to_owned(), ("eve".to_owned(), Timestamp::from_ms(1)))].into();
     let cause = Cause {
         actor: Actor::Operator("ann".to_owned()),
         action: "service update shop_web".to_owned(),
@@ -273,6 +274,11 @@ fn what_stays_and_what_is_set_back_is_told_with_who_did_it() {
     told.drift = Some((cause, Timestamp::from_ms(1)));
     let text = render::plan::text(&of(&deployed(vec![told], SpecNames::default())));
     assert!(text.contains("note: ann changed its content "), "{text}");
+    assert!(text.contains("note: eve changed labels "), "{text}");
+    assert!(
+        text.contains(" ago: that is set to what the file says\n"),
+        "{text}"
+    );
     assert!(
         text.contains(" ago (service update shop_web): that is set back\n"),
         "{text}"

@@ -97,6 +97,31 @@ impl Mode {
     pub const fn is_job(&self) -> bool {
         matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
     }
+
+    /// The number that `scale` sets: replicas, or completions of a job. None of what runs on every node.
+    #[must_use]
+    pub const fn scale(&self) -> Option<u64> {
+        match *self {
+            Self::Replicated { replicas } => Some(replicas),
+            Self::ReplicatedJob {
+                total_completions, ..
+            } => Some(total_completions),
+            Self::Global | Self::GlobalJob => None,
+        }
+    }
+
+    /// The same with another such number.
+    #[must_use]
+    pub const fn scaled(&self, to: u64) -> Option<Self> {
+        match *self {
+            Self::Replicated { .. } => Some(Self::Replicated { replicas: to }),
+            Self::ReplicatedJob { max_concurrent, .. } => Some(Self::ReplicatedJob {
+                max_concurrent,
+                total_completions: to,
+            }),
+            Self::Global | Self::GlobalJob => None,
+        }
+    }
 }
 
 /// When a task that ended is replaced. Defaults are Swarm's.
@@ -331,6 +356,9 @@ pub struct Service {
     /// for, and that is for good: what befalls it later holds nothing back.
     #[serde(default)]
     pub waits_for: Vec<Dependency>,
+    /// When a setting was last changed, by its name; none of those that are as the service was made.
+    #[serde(default)]
+    pub settings_changed_at: BTreeMap<String, Timestamp>,
 }
 
 /// One immutable revision of a service's template.

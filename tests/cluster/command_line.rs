@@ -662,6 +662,12 @@ fn commands_run_beside_a_task_of_another_node(cluster: &Cluster) -> Result<()> {
                  (until grep -q begun /root/typed; do sleep 0.1; done; echo 'stty size; exit 7') 2> /dev/null | \
                  TERM=xterm script -qfec 'stty cols 77 rows 33; shoal exec -it far sh -c \"echo begun; exec sh\"' /root/typed";
     told(cluster, typed, 7, &["33 77"])?;
+    // The window gets another size while the command runs, which ends when it has that.
+    let resized = "rm -f /root/typed; \
+                   (until grep -q begun /root/typed; do sleep 0.1; done; stty -F $(cat /root/tty) cols 120 rows 50; \
+                   echo 'until stty size | grep -x 50.120; do sleep 0.1; done; exit 8') 2> /dev/null | \
+                   TERM=xterm script -qfec 'tty > /root/tty; shoal exec -it far sh -c \"echo begun; exec sh\"' /root/typed";
+    told(cluster, resized, 8, &["50 120"])?;
     // One that hears that its operator is gone, and one that does not.
     for trap in ["", "trap : HUP; "] {
         let command = format!("shoal exec far sh -c \"{trap}echo begun; while :; do sleep 4321; done\"");
@@ -708,8 +714,20 @@ fn a_digest_is_looked_up_when_asked(cluster: &Cluster, registry: &Registry) -> R
         assert!(text.contains("unchanged service moving_it"), "{text}");
         assert_eq!(runs()?, first, "{when} keeps what runs");
     }
-    deploy("always")?;
+    cluster.ok("service update --label-add by=hand moving_it")?;
+    let again = "shoal stack deploy --pull always -c /root/moving.yaml moving";
+    told(
+        cluster,
+        again,
+        0,
+        &["image sha256:", " → sha256:", " changed labels "],
+    )?;
     assert_ne!(runs()?, first, "always asks again");
+    assert!(
+        !cluster
+            .ok("service inspect -f '{{.Spec.Labels}}' moving_it")?
+            .contains("hand")
+    );
     cluster.ok("stack rm moving").map(drop)
 }
 

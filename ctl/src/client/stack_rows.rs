@@ -44,8 +44,12 @@ pub struct StackChange {
     pub after: Option<ServiceSpec>,
     /// Of a plan: its tasks would be replaced.
     pub rolls: bool,
-    /// Settings that stay as somebody wrote them, with the writer.
-    pub kept: BTreeMap<String, String>,
+    /// Who scaled it, where that number stays.
+    pub scaled_by: Option<String>,
+    /// Settings that are as the file says again, with who had changed each and when.
+    pub set_back: BTreeMap<String, (String, Timestamp)>,
+    /// Of an outcome: the digest that its image was pinned to, and the other one that it is now.
+    pub digests: Option<(String, String)>,
     /// Who made it run another content than the newest revision says, and when.
     pub drift: Option<(Cause, Timestamp)>,
     /// Of a plan: how many of its tasks would be on which node.
@@ -131,6 +135,8 @@ pub(super) fn deployed(answer: wire::StackDeployed) -> anyhow::Result<StackDeplo
 fn change(change: wire::StackChange) -> anyhow::Result<StackChange> {
     let drifted_at = Timestamp::from_ms(change.drifted_at_ms);
     let cause = change.drifted_by.map(read).transpose()?;
+    let by_name =
+        |one: wire::SettingDrift| (one.setting, (one.writer, Timestamp::from_ms(one.changed_at_ms)));
     Ok(StackChange {
         kind: change.kind,
         name: change.name,
@@ -139,7 +145,9 @@ fn change(change: wire::StackChange) -> anyhow::Result<StackChange> {
         before: change.before.map(read).transpose()?,
         after: change.after.map(read).transpose()?,
         rolls: change.rolls,
-        kept: change.kept,
+        scaled_by: change.scaled_by,
+        set_back: change.set_back.into_iter().map(by_name).collect(),
+        digests: change.digest.map(|digest| (digest.before, digest.after)),
         drift: cause.map(|cause| (cause, drifted_at)),
         places: change.places,
         waits: change.waits,

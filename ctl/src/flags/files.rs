@@ -14,7 +14,7 @@ use crate::values;
 const FILE_MODE: u32 = 0o444;
 
 const MOUNT: &str = "type=volume,source=data,target=/data";
-const MOUNT_HELP: &str = "Mount a volume, a path of the host or memory";
+const MOUNT_HELP: &str = "Mount a volume, a path of the host, memory or an image";
 const SECRET_HELP: &str = "Give the tasks a secret as a file";
 const CONFIG_HELP: &str = "Give the tasks a config as a file";
 

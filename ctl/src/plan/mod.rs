@@ -126,10 +126,19 @@ fn notes(change: &StackChange) -> Vec<String> {
             cause.action
         ));
     }
-    for (setting, writer) in &change.kept {
+    for (setting, (writer, at)) in &change.set_back {
         notes.push(format!(
-            "{setting} stays as {writer} set it: the file has not changed there"
+            "{writer} changed {setting} {}: that is set to what the file says",
+            since(*at)
         ));
+    }
+    if let Some(writer) = &change.scaled_by {
+        notes.push(format!(
+            "replicas stays as {writer} set it: the file has not changed there"
+        ));
+    }
+    if let Some((before, after)) = &change.digests {
+        notes.push(format!("image {before} → {after}"));
     }
     if !change.places.is_empty() {
         let places = change.places.iter().map(|(node, tasks)| match tasks {

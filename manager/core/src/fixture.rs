@@ -284,6 +284,7 @@ impl Fixture {
             stack: None,
             settings,
             setting_writers: Default::default(),
+            settings_changed_at: Default::default(),
             revision,
             previous_revision: None,
             good_revision: None,

@@ -9,6 +9,7 @@ mod privilege;
 mod refusal;
 pub mod resolve;
 pub mod revise;
+pub mod settings;
 pub mod steer;
 pub mod stop;
 pub mod validate;

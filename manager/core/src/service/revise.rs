@@ -7,7 +7,7 @@ use std::sync::Arc;
 use shoal_proto::id::{RevisionId, ServiceId, StackId};
 use shoal_proto::object::Meta;
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Revision, Service, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{Revision, Service, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::time::Timestamp;
 use shoal_proto::update::{Direction, Rollout, RolloutState};
 
@@ -66,7 +66,7 @@ pub fn create(
     settings.ingress_ports = port::allocate(request.state, id, &settings.ingress_ports, &[])?;
     port::check_host_mode(request.state, id, &settings.ingress_ports, &spec.template)?;
     let revision = revision(request, id, 1, spec.template);
-    let names = setting_names(&settings);
+    let names = super::settings::names(&settings);
     let waits_for = settings.depends_on.clone();
     let mut service = Service {
         id,
@@ -77,6 +77,7 @@ pub fn create(
         setting_writers: names
             .map(|name| (name.to_owned(), request.writer.to_owned()))
             .collect(),
+        settings_changed_at: BTreeMap::new(),
         revision: revision.id,
         previous_revision: None,
         good_revision: None,
@@ -252,14 +253,8 @@ pub(super) fn go_back(
 /// When the service has no number of replicas.
 pub fn scale(request: &mut Request<'_>, id: ServiceId, replicas: u64) -> Result<Planned, ReviseError> {
     let before = live(request.state, id)?;
-    let mode = match before.settings.mode {
-        Mode::Replicated { .. } => Mode::Replicated { replicas },
-        Mode::ReplicatedJob { max_concurrent, .. } => Mode::ReplicatedJob {
-            max_concurrent,
-            total_completions: replicas,
-        },
-        Mode::Global | Mode::GlobalJob => return Err(ReviseError::NotReplicated(before.name.clone())),
-    };
+    let mode = before.settings.mode.scaled(replicas);
+    let mode = mode.ok_or_else(|| ReviseError::NotReplicated(before.name.clone()))?;
     super::validate::check_replicas(replicas)?;
     let mut service = Service::clone(before);
     let settings = ServiceSettings {
@@ -394,18 +389,16 @@ fn rollout(direction: Direction, from: RevisionId, to: RevisionId, now: Timestam
     }
 }
 
-/// Writes the settings and, with each that differs, who wrote it last.
+/// Writes the settings and, with each that differs, who wrote it last and when.
 fn change_settings(request: &Request<'_>, service: &mut Service, settings: ServiceSettings) {
-    let before = as_values(&service.settings);
-    let changed: Vec<&str> = as_values(&settings)
-        .into_iter()
-        .filter(|(name, value)| before.get(name) != Some(value))
-        .map(|(name, _)| name)
-        .collect();
+    let changed = super::settings::differences(&service.settings, &settings);
     for name in &changed {
         service
             .setting_writers
             .insert((*name).to_owned(), request.writer.to_owned());
+        service
+            .settings_changed_at
+            .insert((*name).to_owned(), request.now);
     }
     if changed.contains(&"replicas") {
         service.stopped_replicas = None;
@@ -414,38 +407,6 @@ fn change_settings(request: &Request<'_>, service: &mut Service, settings: Servi
     if !changed.is_empty() {
         service.previous_settings = Some(Box::new(std::mem::replace(&mut service.settings, settings)));
     }
-}
-
-/// Each setting by its name, as something that can be compared.
-fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
-    let ServiceSettings {
-        mode,
-        labels,
-        update,
-        rollback,
-        restart,
-        endpoint,
-        ingress_ports,
-        drain_ms,
-        depends_on,
-        min_available,
-    } = settings;
-    BTreeMap::from([
-        ("replicas", format!("{mode:?}")),
-        ("labels", format!("{labels:?}")),
-        ("update", format!("{update:?}")),
-        ("rollback", format!("{rollback:?}")),
-        ("restart", format!("{restart:?}")),
-        ("endpoint", format!("{endpoint:?}")),
-        ("ingress_ports", format!("{ingress_ports:?}")),
-        ("drain", format!("{drain_ms:?}")),
-        ("min_available", min_available.to_string()),
-        ("depends_on", format!("{depends_on:?}")),
-    ])
-}
-
-fn setting_names(settings: &ServiceSettings) -> impl Iterator<Item = &'static str> + use<> {
-    as_values(settings).into_keys()
 }
 
 pub(super) fn finish(before: &Arc<Service>, service: Service, mut group: Group) -> Planned {

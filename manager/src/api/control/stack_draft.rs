@@ -134,8 +134,10 @@ impl<'a> Draft<'a> {
         if effect == Effect::Rollout && self.before.service(service.id).is_some() {
             self.rolled.insert(fold_name(&service.name));
         }
-        if self.asker.telling == Telling::Plan && effect != Effect::Unchanged {
-            self.tell_how(service.id, effect);
+        match (effect, self.asker.telling) {
+            (Effect::Unchanged, _) => {}
+            (_, Telling::Plan) => self.tell_how(service.id, effect),
+            (_, Telling::Outcome) => self.tell_digest(service.id),
         }
         Ok(effect)
     }
@@ -167,6 +169,18 @@ impl<'a> Draft<'a> {
             change.rolls = effect == Effect::Rollout && before.is_some() && after.is_some();
             change.before = before.map(|(spec, _)| spec);
             change.after = after.map(|(spec, _)| spec);
+        }
+    }
+
+    /// Adds to the last change that its service is pinned to another image now.
+    fn tell_digest(&mut self, id: ServiceId) {
+        let digest = |state: &State| {
+            let revision = state.revision(state.service(id)?.revision)?;
+            revision.template.container.image_digest.clone()
+        };
+        let both = digest(self.before).zip(digest(&self.scratch));
+        if let (Some(change), Some((before, after))) = (self.changes.last_mut(), both) {
+            change.digest = (before != after).then_some(wire::DigestChange { before, after });
         }
     }
 

@@ -1,16 +1,51 @@
-//! What somebody changed in a service's content since its stack was deployed, and whether the next deployment takes any of
+//! What somebody changed in a service since its stack was deployed, and whether the next deployment takes any of
 //! that back.
 
 use serde_json::{Map, Value};
 use shoal_core::state::State;
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::Meta;
-use shoal_proto::service::{Service, TaskTemplate};
+use shoal_proto::service::{Service, ServiceSettings, TaskTemplate};
+use shoal_proto::stack::StackRevision;
+use shoal_proto::wire;
 
-/// Who made a service run another content than it was deployed with, where what it is to run now takes that back.
-/// `before` is the service before this deployment, and the state is as it is after it.
-pub(super) fn set_back(state: &State, before: &Service, deployed: RevisionId) -> Option<Meta> {
-    let next = state.service(before.id)?.revision;
+use super::stack_settings::overwritten;
+
+/// Says in a change what stays and what is set back of all that others did since the `last` deployment. `before` is the
+/// service before this deployment, `asked` what the file says, and the state is as it is afterwards.
+pub(super) fn tell(
+    change: &mut wire::StackChange,
+    state: &State,
+    before: &Service,
+    asked: &ServiceSettings,
+    last: &StackRevision,
+) {
+    let Some(after) = state.service(before.id) else {
+        return;
+    };
+    let writer = |setting: &str| before.setting_writers.get(setting).cloned().unwrap_or_default();
+    change.scaled_by = (after.settings.mode != asked.mode).then(|| writer("replicas"));
+    let drift = |setting: &str| {
+        let at = before.settings_changed_at.get(setting);
+        wire::SettingDrift {
+            setting: setting.to_owned(),
+            writer: writer(setting),
+            changed_at_ms: at.unwrap_or(&before.meta.updated_at).as_ms(),
+        }
+    };
+    if let Some(asked_before) = last.settings.get(&before.id) {
+        let names = overwritten(&before.settings, &after.settings, asked_before);
+        change.set_back = names.into_iter().map(drift).collect();
+    }
+    let deployed = last.services.get(&before.id);
+    if let Some(meta) = deployed.and_then(|deployed| set_back(state, before, *deployed, after.revision)) {
+        change.drifted_by = Some((&*meta.cause).into());
+        change.drifted_at_ms = meta.created_at.as_ms();
+    }
+}
+
+/// Who made a service run another content than it was deployed with, where what it is to run next takes that back.
+fn set_back(state: &State, before: &Service, deployed: RevisionId, next: RevisionId) -> Option<Meta> {
     if before.revision == deployed || before.revision == next {
         return None;
     }

@@ -15,10 +15,8 @@ use tonic::Status;
 use super::content::{put_changed, put_new};
 use super::content_id::ContentId;
 use super::stack_draft::{Asker, Draft, StackPlan, Telling, each_in_turn};
-use super::stack_drift::set_back;
-use super::stack_settings::kept;
 use super::versions::Bytes;
-use super::{network, stack_history, stack_outcome};
+use super::{network, stack_drift, stack_history, stack_outcome, stack_settings};
 use crate::api::write::{Plan, id_of};
 
 /// What is asked for.
@@ -268,9 +266,8 @@ fn service(
     };
     draft.check_owner("service", name, stored.stack)?;
     let before = last.and_then(|last| last.settings.get(&stored.id));
-    let (settings, kept) = kept(&stored.settings, &wanted.settings, before);
     let mut spec = ServiceSpec {
-        settings,
+        settings: stack_settings::deployed(&stored.settings, &wanted.settings, before),
         ..wanted.clone()
     };
     let restarts = draft.force_update(&stored, &spec.settings);
@@ -278,16 +275,8 @@ fn service(
     draft.revise(plan.ids, (name, "updated"), |request| {
         revise::update(request, stored.id, spec)
     })?;
-    let deployed = last.and_then(|last| last.services.get(&stored.id));
-    let drift = deployed.and_then(|deployed| set_back(&draft.scratch, &stored, *deployed));
-    if let Some(change) = draft.changes.last_mut() {
-        let writer = |name: &str| stored.setting_writers.get(name).cloned().unwrap_or_default();
-        change.kept = kept
-            .iter()
-            .map(|name| ((*name).to_owned(), writer(name)))
-            .collect();
-        change.drifted_by = drift.as_ref().map(|meta| (&*meta.cause).into());
-        change.drifted_at_ms = drift.map_or(0, |meta| meta.created_at.as_ms());
+    if let (Some(change), Some(last)) = (draft.changes.last_mut(), last) {
+        stack_drift::tell(change, &draft.scratch, &stored, &wanted.settings, last);
     }
     Ok(())
 }

@@ -298,23 +298,63 @@ fn a_plan_says_who_changed_what_meanwhile_and_what_stays() {
             .unwrap()
     };
     let web = change("unchanged service shop_web");
-    assert_eq!(
-        web.kept.iter().collect::<Vec<_>>(),
-        [(&"replicas".to_owned(), &"ann".to_owned())]
-    );
+    assert_eq!(web.scaled_by.as_deref(), Some("ann"));
     assert!(web.drifted_by.is_none());
     let api = change("updated service shop_api");
-    assert!(api.rolls && api.kept.is_empty() && api.drifted_by.is_some());
+    assert!(api.rolls && api.scaled_by.is_none() && api.drifted_by.is_some());
     let done = house
         .order(&spec, Prune::Nothing, Telling::Outcome)
         .unwrap()
         .answer;
-    let kept = done.changes.iter().filter(|one| !one.kept.is_empty());
+    let kept = done.changes.iter().filter(|one| one.scaled_by.is_some());
     assert_eq!(
         kept.map(told).collect::<Vec<_>>(),
         ["unchanged service shop_web"],
         "a deployment says it, too"
     );
+}
+
+#[test]
+fn settings_that_somebody_changed_are_set_back_but_for_the_number_of_replicas() {
+    let (mut house, spec) = house_with_shop();
+    let settings = |house: &House| house.state.service_named("shop_web").unwrap().settings.clone();
+    let mut wanted = settings(&house);
+    house.edit("shop_web", |spec| {
+        spec.settings.mode = Mode::Replicated { replicas: 7 };
+        spec.settings.labels.insert("by".to_owned(), "hand".to_owned());
+        spec.settings.restart.max_attempts = 9;
+    });
+    let done = house.order(&spec, Prune::Nothing, Telling::Outcome).unwrap();
+    let web = done
+        .answer
+        .changes
+        .iter()
+        .find(|one| one.name == "shop_web")
+        .unwrap();
+    let set_back = web.set_back.iter();
+    let set_back: Vec<_> = set_back
+        .map(|one| (&*one.setting, &*one.writer, one.changed_at_ms))
+        .collect();
+    assert_eq!(set_back, [("labels", "ann", 1_000), ("restart", "ann", 1_000)]);
+    assert_eq!(web.scaled_by.as_deref(), Some("ann"));
+    house.apply(done.group);
+    wanted.mode = Mode::Replicated { replicas: 7 };
+    assert_eq!(settings(&house), wanted);
+    let again = house.order(&spec, Prune::Nothing, Telling::Outcome).unwrap();
+    assert!(again.group.is_empty());
+}
+
+#[test]
+fn a_deployment_tells_both_digests_of_an_image_that_is_another_now() {
+    let (mut house, mut spec) = house_with_shop();
+    let [before, after] = ["a", "b"].map(|digit| format!("sha256:{}", digit.repeat(64)));
+    spec.services[0].template.container.image_digest = Some(before.clone());
+    house.deploy(&spec, Prune::Nothing).unwrap();
+    spec.services[0].template.container.image_digest = Some(after.clone());
+    let done = house.order(&spec, Prune::Nothing, Telling::Outcome).unwrap();
+    let digests = done.answer.changes.into_iter().filter_map(|one| one.digest);
+    let digests: Vec<_> = digests.map(|digest| (digest.before, digest.after)).collect();
+    assert_eq!(digests, [(before, after)]);
 }
 
 #[test]

@@ -1,21 +1,34 @@
 //! Settings of a service on which two sides have a say: a file or an older revision, and whoever wrote them since.
 
+use shoal_core::service::settings::differences;
 use shoal_proto::service::{IngressPort, ServiceSettings};
 
-/// The file's settings, but for those that the file did not change and somebody else wrote since: they stay. And the
-/// names of those that stay.
-pub(super) fn kept(
+/// The file's settings, with the number that somebody scaled to as long as the file's own number is what it was.
+pub(super) fn deployed(
     current: &ServiceSettings,
     asked: &ServiceSettings,
     asked_before: Option<&ServiceSettings>,
-) -> (ServiceSettings, Vec<&'static str>) {
-    let Some(before) = asked_before else {
-        return (asked.clone(), Vec::new());
-    };
-    let (settings, mut stay) = merged(before, asked, current);
-    let own = is_answer(&asked.ingress_ports, &current.ingress_ports);
-    stay.retain(|name| *name != "ingress_ports" || !own);
-    (settings, stay)
+) -> ServiceSettings {
+    let is_as_before = asked_before.is_some_and(|before| before.mode.scale() == asked.mode.scale());
+    let stays = current.mode.scale().filter(|_| is_as_before);
+    ServiceSettings {
+        mode: stays
+            .and_then(|number| asked.mode.scaled(number))
+            .unwrap_or_else(|| asked.mode.clone()),
+        ..asked.clone()
+    }
+}
+
+/// Names of the settings that somebody changed since the last deployment, and that the next one changes again.
+pub(super) fn overwritten(
+    current: &ServiceSettings,
+    next: &ServiceSettings,
+    asked_before: &ServiceSettings,
+) -> Vec<&'static str> {
+    let by_others = differences(&as_asked(current, asked_before), asked_before);
+    let mut names = differences(current, next);
+    names.retain(|name| by_others.contains(name));
+    names
 }
 
 /// The current settings without what a deployment changed in them: what it asked for becomes what was asked for before,
@@ -25,58 +38,43 @@ pub(super) fn undone(
     asked: &ServiceSettings,
     asked_before: &ServiceSettings,
 ) -> (ServiceSettings, ServiceSettings) {
+    let current = as_asked(current, asked);
+    (
+        merged(asked, &current, asked_before),
+        merged(&current, asked, asked_before),
+    )
+}
+
+/// The current settings without the numbers that the cluster gave to ports which were asked for without one.
+fn as_asked(current: &ServiceSettings, asked: &ServiceSettings) -> ServiceSettings {
     let mut current = current.clone();
     if is_answer(&asked.ingress_ports, &current.ingress_ports) {
         current.ingress_ports.clone_from(&asked.ingress_ports);
     }
-    let (settings, _) = merged(asked, &current, asked_before);
-    let (counts, _) = merged(&current, asked, asked_before);
-    (settings, counts)
+    current
 }
 
-/// What `ours` says, but for what is there as in `base`: that becomes as in `theirs`. And the names of the settings in
-/// which that makes a difference.
-fn merged(
-    base: &ServiceSettings,
-    ours: &ServiceSettings,
-    theirs: &ServiceSettings,
-) -> (ServiceSettings, Vec<&'static str>) {
-    let mut settings = ours.clone();
-    let mut taken = Vec::new();
-    macro_rules! take {
-        ($($field:ident as $name:literal),+) => {$(
-            if ours.$field == base.$field && ours.$field != theirs.$field {
-                settings.$field.clone_from(&theirs.$field);
-                taken.push($name);
+/// What `ours` says, but for what is there as in `base`: that becomes as in `theirs`.
+fn merged(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettings) -> ServiceSettings {
+    macro_rules! each {
+        ($($field:ident),+) => {
+            ServiceSettings {
+                $($field: if ours.$field == base.$field { theirs } else { ours }.$field.clone()),+
             }
-        )+};
+        };
     }
-    // A new setting must be looked at here, too: this names all there are.
-    let ServiceSettings {
-        mode: _,
-        labels: _,
-        update: _,
-        rollback: _,
-        restart: _,
-        endpoint: _,
-        ingress_ports: _,
-        drain_ms: _,
-        depends_on: _,
-        min_available: _,
-    } = ours;
-    take!(
-        mode as "replicas",
-        labels as "labels",
-        update as "update",
-        rollback as "rollback",
-        restart as "restart",
-        endpoint as "endpoint",
-        ingress_ports as "ingress_ports",
-        drain_ms as "drain",
-        depends_on as "depends_on",
-        min_available as "min_available"
-    );
-    (settings, taken)
+    each!(
+        mode,
+        labels,
+        update,
+        rollback,
+        restart,
+        endpoint,
+        ingress_ports,
+        drain_ms,
+        depends_on,
+        min_available
+    )
 }
 
 /// Whether ports are those that were asked for, with numbers where none was named.

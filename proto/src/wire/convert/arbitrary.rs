@@ -238,6 +238,7 @@ pub(super) fn service(g: &mut Gen) -> Service {
         stack: g.maybe(Gen::id),
         settings: settings(g),
         setting_writers: g.map(),
+        settings_changed_at: g.list(|g| (g.word(), g.time())).into_iter().collect(),
         revision: g.id(),
         previous_revision: g.maybe(Gen::id),
         good_revision: g.maybe(Gen::id),

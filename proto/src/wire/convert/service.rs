@@ -15,6 +15,7 @@ use crate::wire;
 
 impl From<&Service> for wire::Service {
     fn from(service: &Service) -> Self {
+        let changed = service.settings_changed_at.iter();
         Self {
             id: service.id.to_string(),
             meta: Some((&service.meta).into()),
@@ -33,6 +34,7 @@ impl From<&Service> for wire::Service {
             job: service.job.as_ref().map(Into::into),
             stopped_replicas: service.stopped_replicas,
             waits_for: service.waits_for.iter().map(Into::into).collect(),
+            settings_changed_at_ms: changed.map(|(name, at)| (name.clone(), at.as_ms())).collect(),
         }
     }
 }
@@ -41,6 +43,7 @@ impl TryFrom<wire::Service> for Service {
     type Error = Invalid;
     fn try_from(service: wire::Service) -> Result<Self, Invalid> {
         let previous: Option<ServiceSettings> = optional(service.previous_settings, "previous_settings")?;
+        let changed = service.settings_changed_at_ms.into_iter();
         Ok(Self {
             id: id(&service.id, "id")?,
             meta: message(service.meta, "meta")?,
@@ -59,6 +62,7 @@ impl TryFrom<wire::Service> for Service {
             job: optional(service.job, "job")?,
             stopped_replicas: service.stopped_replicas,
             waits_for: list(service.waits_for, "waits_for")?,
+            settings_changed_at: changed.map(|(name, ms)| (name, Timestamp::from_ms(ms))).collect(),
         })
     }
 }
