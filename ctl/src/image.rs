@@ -1,16 +1,7 @@
-//! Names of images: what can be one, and which registry it names. Asks nobody.
+//! Names of images: what can be one. Asks nobody.
 
 /// Longest name without tag and digest, as registries have it.
 const NAME_MAX: usize = 255;
-
-/// The registry an image comes from: the part before the first slash if it can be a host, else Docker's own.
-#[must_use]
-pub(crate) fn registry_of(image: &str) -> &str {
-    match image.split_once('/') {
-        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
-        _ => "docker.io",
-    }
-}
 
 /// Whether a text can be the name of an image; a registry may still not have it.
 pub(crate) fn check(text: &str) -> Result<(), String> {
@@ -63,20 +54,7 @@ pub(crate) fn check(text: &str) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{check, registry_of};
-
-    #[test]
-    fn the_registry_is_the_part_before_the_slash_if_it_can_be_a_host() {
-        for (image, host) in [
-            ("nginx", "docker.io"),
-            ("team/app:1", "docker.io"),
-            ("registry.example/app", "registry.example"),
-            ("10.0.0.1:5000/app:2", "10.0.0.1:5000"),
-            ("localhost/app", "localhost"),
-        ] {
-            assert_eq!(registry_of(image), host, "{image}");
-        }
-    }
+    use super::check;
 
     #[test]
     fn what_cannot_be_an_image_is_refused_with_the_reason() {

@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, anyhow, bail};
 use serde::Deserialize;
+use shoal_proto::registry::registry_of;
 
 use crate::client::Credential;
-use crate::image::registry_of;
 
 /// What Docker calls its own registry in its configuration.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";

@@ -19,6 +19,17 @@ pub struct Registry {
     pub password: String,
 }
 
+/// The registry an image comes from: its first part where that is a host, else Docker Hub.
+#[must_use]
+pub fn registry_of(image: &str) -> &str {
+    const HUB: &str = "docker.io";
+    match image.split_once('/') {
+        Some(("index.docker.io" | "registry-1.docker.io", _)) => HUB,
+        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
+        _ => HUB,
+    }
+}
+
 /// The password never shows in a log.
 impl fmt::Debug for Registry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

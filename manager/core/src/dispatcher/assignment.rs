@@ -7,7 +7,7 @@ use std::sync::Arc;
 use shoal_proto::container::LogDriver;
 use shoal_proto::id::{ClusterId, NetworkId, NodeId, TaskId};
 use shoal_proto::network::Network;
-use shoal_proto::registry::Registry;
+use shoal_proto::registry::{Registry, registry_of};
 use shoal_proto::service::TaskTemplate;
 use shoal_proto::task::Task;
 use shoal_proto::view::View;
@@ -153,17 +153,6 @@ pub(super) fn assignment(
         default_log_driver: Arc::clone(default_log_driver),
         spares: Vec::new(),
     })
-}
-
-/// The registry an image comes from: its first part where that is a host, else Docker Hub.
-#[must_use]
-pub fn registry_of(image: &str) -> &str {
-    const HUB: &str = "docker.io";
-    match image.split_once('/') {
-        Some(("index.docker.io" | "registry-1.docker.io", _)) => HUB,
-        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
-        _ => HUB,
-    }
 }
 
 #[cfg(test)]

@@ -6,11 +6,12 @@ use shoal_proto::digest::Digest;
 use shoal_proto::id::VersionId;
 use shoal_proto::network::{Network, NetworkSpec};
 use shoal_proto::registry::Registry;
+use shoal_proto::registry::registry_of;
 use shoal_proto::secret::Secret;
 use shoal_proto::service::{Mode, NetworkTarget, NetworkUse, TaskTemplate};
 use shoal_proto::task::{DesiredState, TaskState};
 
-use super::{assignments_for, registry_of};
+use super::assignments_for;
 use crate::dispatcher::content::may_fetch;
 use crate::fixture::Fixture;
 

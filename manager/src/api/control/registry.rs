@@ -1,9 +1,9 @@
 //! Credentials for registries, sealed in the cluster; and the digest behind a tag, asked through a node's Engine.
 
-use shoal_core::dispatcher::assignment::registry_of;
 use shoal_core::state::{Group, Object, State};
 use shoal_proto::object::Meta;
 use shoal_proto::registry::Registry;
+use shoal_proto::registry::registry_of;
 use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
 

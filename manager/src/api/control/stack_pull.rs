@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_core::dispatcher::assignment::registry_of;
 use shoal_core::state::{Proposal, State};
 use shoal_proto::container::PullPolicy;
 use shoal_proto::id::NodeId;
+use shoal_proto::registry::registry_of;
 use shoal_proto::stack::StackSpec;
 use shoal_proto::wire;
 use tokio::sync::mpsc;
