@@ -2,12 +2,12 @@
 //! a job goes back to the loop, after a fresh look at the container.
 
 mod files;
+mod images;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
-use shoal_proto::container::PullPolicy;
 use shoal_proto::hook::Hook;
 use shoal_proto::id::{TaskId, VersionId};
 use shoal_proto::service::HostPort;
@@ -243,7 +243,7 @@ impl Executor {
         if let Some(words) = self.keeper.port_problem(assigned.service).await {
             return Err(Outcome::Failed(EngineError::Refused(words)));
         }
-        self.image(assigned, plan).await?;
+        self.images(assigned, plan).await.map_err(Outcome::Failed)?;
         let mut networks = plan.networks.iter();
         if networks.any(|network| network.secrecy == Secrecy::Encrypted) && !self.keeper.seals().await {
             return Err(Outcome::Later(
@@ -296,33 +296,6 @@ impl Executor {
             *servers = container_resolvers(gateway, servers, RESOLV_CONF.as_ref());
         }
         Ok(())
-    }
-
-    async fn image(&self, assigned: &Assigned, plan: &ContainerPlan) -> Result<(), Outcome> {
-        let policy = plan.spec.pull;
-        if policy != PullPolicy::Always
-            && self
-                .engine
-                .image_present(&plan.image)
-                .await
-                .map_err(Outcome::Failed)?
-        {
-            return Ok(());
-        }
-        if policy == PullPolicy::Never {
-            let words = format!(
-                "image {} is not on this node and its pull policy is never",
-                plan.image
-            );
-            return Err(Outcome::Failed(EngineError::Refused(words)));
-        }
-        let (news, task) = (self.news.clone(), assigned.task);
-        let progress = move |words: String| drop(news.send(News::Outcome(task, Outcome::Progress(words))));
-        let pulled = self
-            .engine
-            .pull(&plan.image, assigned.credential.as_ref(), &progress)
-            .await;
-        pulled.map_err(Outcome::Failed)
     }
 
     fn start(&self, task: TaskId, container: String, ports: Vec<HostPort>) {

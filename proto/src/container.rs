@@ -193,6 +193,13 @@ pub enum MountKind {
         #[serde(default)]
         options: String,
     },
+    /// The files of another image, never writable. Engines have it from 28 on.
+    Image {
+        /// Its name, with tag or digest.
+        image: String,
+        /// Path inside the image; empty means all of it.
+        subpath: String,
+    },
 }
 
 /// What becomes of file systems that are mounted below a path that is bound.

@@ -276,7 +276,7 @@ fn fill_in(spec: &mut ContainerSpec, values: &Values) -> Result<(), UnknownPlace
                     *value = values.expand(value)?;
                 }
             }
-            MountKind::Tmpfs { .. } => {}
+            MountKind::Tmpfs { .. } | MountKind::Image { .. } => {}
         }
     }
     Ok(())

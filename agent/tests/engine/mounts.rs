@@ -5,7 +5,7 @@ use shoal_proto::service::TaskTemplate;
 
 use shoal_agent::engine::{Engine as _, EngineError, Networks, plan};
 
-use crate::bed::{block, facts, shared, shell_with};
+use crate::bed::{IMAGE, block, facts, shared, shell_with};
 use crate::keys::sees;
 
 #[test]
@@ -221,19 +221,37 @@ fn part_of_a_volume_is_seen_or_refused_by_the_engines_version() {
         |t| t.container.mounts = vec![whole],
         "",
     );
-    let deep = part("deep");
-    let task = shell_with("cat /v/f", |t| t.container.mounts = vec![deep]);
+    is_seen_from_api(45, part("deep"), ("cat /v/f", "part"), "subpath of a volume");
+}
+
+#[test]
+fn files_of_an_image_are_seen_or_refused_by_the_engines_version() {
+    let mount = Mount {
+        destination: "/v".to_owned(),
+        read_only: false,
+        kind: MountKind::Image {
+            image: IMAGE.to_owned(),
+            subpath: "bin".to_owned(),
+        },
+    };
+    let script = "touch /v/x 2>/dev/null || ls /v/busybox";
+    is_seen_from_api(48, mount, (script, "/v/busybox"), "a mount of an image");
+}
+
+/// With an Engine whose API is 1.`since` or newer the script says so; an older one refuses the mount by this name.
+fn is_seen_from_api(since: u32, mount: Mount, (script, says): (&str, &str), name: &str) {
+    let task = shell_with(script, |t| t.container.mounts = vec![mount]);
     let bed = shared();
     let api = block(bed.engine.info()).expect("info").api;
     let minor: u32 = api.split_once('.').expect("version").1.parse().expect("number");
-    if minor >= 45 {
-        assert_eq!(bed.run(&task).1.trim(), "part");
+    if minor >= since {
+        assert_eq!(bed.run(&task).1.trim(), says);
         return;
     }
     let made = plan(&task, &Networks::new(), &facts()).expect("plan");
     let error = block(bed.engine.create(&made)).expect_err("this engine does not know it");
     assert!(
-        matches!(&error, EngineError::TooOld { .. }) && error.to_string().contains("subpath of a volume"),
+        matches!(&error, EngineError::TooOld { .. }) && error.to_string().contains(name),
         "{error}"
     );
 }

@@ -323,6 +323,10 @@ impl Names<'_> {
                 create: *create,
                 recursion: *recursion,
             },
+            MountSource::Image { image, subpath } => MountKind::Image {
+                image: image.clone(),
+                subpath: subpath.clone(),
+            },
             MountSource::File(_) => return None,
             MountSource::Tmpfs {
                 size_bytes,

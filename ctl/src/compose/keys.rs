@@ -436,10 +436,8 @@ const KEYS: &[(&str, Verdict)] = &[
         "services.*.volumes[].consistency",
         NoEffect("only known to Docker Desktop"),
     ),
-    (
-        "services.*.volumes[].image",
-        Refused("mounting images is not supported; use a volume"),
-    ),
+    ("services.*.volumes[].image", Honoured),
+    ("services.*.volumes[].image.subpath", Honoured),
     ("services.*.volumes[].read_only", Honoured),
     ("services.*.volumes[].source", Honoured),
     ("services.*.volumes[].target", Honoured),

@@ -206,6 +206,13 @@ pub enum MountSource {
         /// Labels of an anonymous volume.
         labels: BTreeMap<String, String>,
     },
+    /// The files of another image.
+    Image {
+        /// Its name.
+        image: String,
+        /// Path inside the image.
+        subpath: String,
+    },
     /// A file of this machine that is taken along.
     File(LocalFile),
     /// Memory.

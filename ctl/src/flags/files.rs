@@ -99,9 +99,10 @@ fn mount_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         "volume" => volume(&mut fields, source)?,
         "tmpfs" if source.is_empty() => tmpfs(&mut fields)?,
         "tmpfs" => bail!("a tmpfs has no source: leave source={source} out"),
-        other => bail!("type={other} is not a kind of mount: use bind, volume or tmpfs"),
+        "image" => image(&mut fields, source)?,
+        other => bail!("type={other} is not a kind of mount: use bind, volume, tmpfs or image"),
     };
-    fields.finish("type, source, target, readonly, bind-propagation, bind-create-src, bind-recursive, volume-driver, volume-opt, volume-label, volume-nocopy, volume-subpath, tmpfs-size, tmpfs-mode")?;
+    fields.finish("type, source, target, readonly, bind-propagation, bind-create-src, bind-recursive, volume-driver, volume-opt, volume-label, volume-nocopy, volume-subpath, tmpfs-size, tmpfs-mode, image-subpath")?;
     let mounts = &mut spec.template.container.mounts;
     if mounts.iter().any(|m| m.destination == destination) {
         bail!("two mounts at {destination}: give each target once");
@@ -142,6 +143,12 @@ fn volume(fields: &mut Fields, name: String) -> anyhow::Result<MountKind> {
         no_copy: fields.take_flag(&["volume-nocopy"])?,
         subpath: fields.take(&["volume-subpath"])?.unwrap_or_default(),
     })
+}
+
+fn image(fields: &mut Fields, image: String) -> anyhow::Result<MountKind> {
+    crate::image::check(&image).map_err(|why| anyhow!("source: {why}"))?;
+    let subpath = fields.take(&["image-subpath"])?.unwrap_or_default();
+    Ok(MountKind::Image { image, subpath })
 }
 
 fn tmpfs(fields: &mut Fields) -> anyhow::Result<MountKind> {

@@ -218,6 +218,16 @@ fn an_env_file_sets_its_lines_and_skips_comments() {
 }
 
 #[test]
+fn an_image_is_mounted_by_a_name_that_can_be_one() {
+    let words = ["--mount=type=image,source=site:2,target=/www,image-subpath=html"];
+    let mounts = given(On::Create, &words).unwrap().template.container.mounts;
+    let (image, subpath) = ("site:2".to_owned(), "html".to_owned());
+    assert_eq!(mounts[0].kind, MountKind::Image { image, subpath });
+    let error = given(On::Create, &["--mount=type=image,source=Site,target=/www"]).unwrap_err();
+    assert!(format!("{error:#}").contains("lowercase"), "{error:#}");
+}
+
+#[test]
 fn options_of_an_interface_and_mounts_below_a_mount_are_taken() {
     let words = [
         "--network=name=back,driver-opt=com.docker.network.endpoint.ifname=back0",

@@ -242,6 +242,9 @@ fn mount(mount: &Mount) -> String {
             }
             text + if *no_copy { ", nocopy" } else { "" }
         }
+        MountKind::Image { image, subpath } => {
+            format!("/{subpath} of image {image} at {}", mount.destination)
+        }
         MountKind::Tmpfs {
             size_bytes,
             mode,

@@ -236,6 +236,9 @@ fn mount(mount: &Mount) -> Value {
                 "DriverConfig": {"Name": driver, "Options": driver_options}});
             (base("volume", name), "VolumeOptions", options)
         }
+        MountKind::Image { image, subpath } => {
+            (base("image", image), "ImageOptions", json!({"Subpath": subpath}))
+        }
         MountKind::Tmpfs {
             size_bytes,
             mode,

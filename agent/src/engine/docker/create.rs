@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use bollard::models::{
     ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointIpamConfig, EndpointSettings, HealthConfig,
     HostConfig, HostConfigLogConfig, Mount as EngineMount, MountBindOptions, MountBindOptionsPropagationEnum,
-    MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig, NetworkingConfig,
-    PortBinding, PortMap, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
+    MountImageOptions, MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig,
+    NetworkingConfig, PortBinding, PortMap, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
 use shoal_proto::container::{ContainerSpec, HealthCheck, Mount, MountKind, Recursion};
 use shoal_proto::network::OPTION_INTERFACE;
@@ -189,6 +189,14 @@ fn asked_mount(mount: &Mount, api: (u32, u32)) -> EngineResult<EngineMount> {
                 size_bytes: nonzero(*size_bytes),
                 mode,
                 options: None,
+            });
+        }
+        MountKind::Image { image, subpath } => {
+            needs(api, (1, 48), "a mount of an image")?;
+            out.typ = Some(MountType::IMAGE);
+            out.source = Some(image.clone());
+            out.image_options = (!subpath.is_empty()).then(|| MountImageOptions {
+                subpath: Some(subpath.clone()),
             });
         }
     }

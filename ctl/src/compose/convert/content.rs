@@ -136,7 +136,10 @@ fn local_files(service: &Service) -> impl Iterator<Item = (&str, &LocalFile)> {
         .iter()
         .filter_map(|mount| match &mount.value.source {
             MountSource::File(local) => Some((mount.value.target.as_str(), local)),
-            MountSource::Bind { .. } | MountSource::Volume { .. } | MountSource::Tmpfs { .. } => None,
+            MountSource::Bind { .. }
+            | MountSource::Volume { .. }
+            | MountSource::Tmpfs { .. }
+            | MountSource::Image { .. } => None,
         })
 }
 

@@ -119,8 +119,8 @@ fn long(reader: &mut Reader<'_>, item: &Node, section: &Section<'_, '_>) -> Opti
         return None;
     };
     let source = reader.text(section, "source");
-    for (block, of) in [("bind", "bind"), ("volume", "volume"), ("tmpfs", "tmpfs")] {
-        if of != kind && section.at(block).is_some_and(|(node, _)| !node.is_null()) {
+    for block in ["bind", "volume", "tmpfs", "image"] {
+        if block != kind && section.at(block).is_some_and(|(node, _)| !node.is_null()) {
             reader.error(
                 item.place,
                 path,
@@ -132,11 +132,12 @@ fn long(reader: &mut Reader<'_>, item: &Node, section: &Section<'_, '_>) -> Opti
         "bind" => bind(reader, item, section, source)?,
         "volume" => named(reader, section, source),
         "tmpfs" => memory(reader, item, section, source)?,
+        "image" => image(reader, item, section, source)?,
         other => {
             reader.error(
                 item.place,
                 path,
-                format!("{other:?} is not a type; expected volume, bind or tmpfs"),
+                format!("{other:?} is not a type; expected volume, bind, tmpfs or image"),
             );
             return None;
         }
@@ -205,6 +206,31 @@ fn named(reader: &mut Reader<'_>, section: &Section<'_, '_>, name: Option<String
         subpath: reader.text(&options, "subpath").unwrap_or_default(),
         labels: reader.text_map(&options, "labels"),
     }
+}
+
+fn image(
+    reader: &mut Reader<'_>,
+    item: &Node,
+    section: &Section<'_, '_>,
+    source: Option<String>,
+) -> Option<MountSource> {
+    let Some(image) = source else {
+        reader.error(
+            item.place,
+            section.path,
+            "a mount of an image needs source: and the image's name",
+        );
+        return None;
+    };
+    if let Err(message) = crate::image::check(&image) {
+        reader.error(item.place, section.path, message);
+    }
+    let options = reader.section(section, "image");
+    let subpath = options.and_then(|options| reader.text(&options, "subpath"));
+    Some(MountSource::Image {
+        image,
+        subpath: subpath.unwrap_or_default(),
+    })
 }
 
 fn memory(

@@ -41,7 +41,7 @@ pub fn writes_data(template: &TaskTemplate) -> bool {
         let kept = match &mount.kind {
             MountKind::Volume { name, .. } => !name.is_empty(),
             MountKind::Bind { .. } => true,
-            MountKind::Tmpfs { .. } => false,
+            MountKind::Tmpfs { .. } | MountKind::Image { .. } => false,
         };
         kept && !mount.read_only
     })

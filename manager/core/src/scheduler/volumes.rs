@@ -44,7 +44,7 @@ pub fn node_bound(template: &TaskTemplate) -> impl Iterator<Item = &str> {
                     .is_some_and(|kind| REMOTE_KINDS.contains(&kind.as_str()));
                 (local && !remote && !name.is_empty()).then_some(name.as_str())
             }
-            MountKind::Bind { .. } | MountKind::Tmpfs { .. } => None,
+            MountKind::Bind { .. } | MountKind::Tmpfs { .. } | MountKind::Image { .. } => None,
         })
 }
 

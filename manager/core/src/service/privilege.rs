@@ -84,7 +84,7 @@ fn path(container: &ContainerSpec) -> Option<String> {
             MountKind::Bind { source, .. } => source,
             // A volume may be a folder of the host by another name.
             MountKind::Volume { driver_options, .. } => driver_options.get("device")?,
-            MountKind::Tmpfs { .. } => return None,
+            MountKind::Tmpfs { .. } | MountKind::Image { .. } => return None,
         };
         leads_out(source).then(|| format!("volumes: {source}"))
     })

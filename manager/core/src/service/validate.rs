@@ -360,7 +360,7 @@ fn check_placeholders(container: &ContainerSpec) -> Result<(), SpecError> {
                 labels,
                 ..
             } => (name, driver_options.values().chain(labels.values()).collect()),
-            MountKind::Tmpfs { .. } => (&mount.destination, Vec::new()),
+            MountKind::Tmpfs { .. } | MountKind::Image { .. } => (&mount.destination, Vec::new()),
         };
         texts.into_iter().chain([named, &mount.destination])
     });

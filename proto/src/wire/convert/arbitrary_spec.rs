@@ -209,7 +209,7 @@ fn health(g: &mut Gen) -> HealthCheck {
 }
 
 fn mount(g: &mut Gen) -> Mount {
-    let kind = match g.below(3) {
+    let kind = match g.below(4) {
         0 => MountKind::Bind {
             source: g.path(),
             propagation: "rshared".to_owned(),
@@ -227,6 +227,10 @@ fn mount(g: &mut Gen) -> Mount {
             driver_options: g.map(),
             labels: g.map(),
             no_copy: g.flag(),
+            subpath: g.word(),
+        },
+        2 => MountKind::Image {
+            image: g.name(),
             subpath: g.word(),
         },
         _ => MountKind::Tmpfs {

@@ -44,6 +44,10 @@ impl From<&Mount> for wire::Mount {
                 mode: *mode,
                 options: options.clone(),
             }),
+            MountKind::Image { image, subpath } => mount::Kind::Image(wire::ImageMount {
+                image: image.clone(),
+                subpath: subpath.clone(),
+            }),
         };
         Self {
             destination: mount.destination.clone(),
@@ -75,6 +79,13 @@ impl TryFrom<wire::Mount> for Mount {
                 size_bytes: tmpfs.size_bytes,
                 mode: mode(tmpfs.mode, "tmpfs.mode")?,
                 options: text(tmpfs.options, "tmpfs.options")?,
+            },
+            mount::Kind::Image(image) if image.image.is_empty() => {
+                return Err(Invalid::new("image.image", "is empty: name the image to mount"));
+            }
+            mount::Kind::Image(image) => MountKind::Image {
+                image: text(image.image, "image.image")?,
+                subpath: text(image.subpath, "image.subpath")?,
             },
         };
         Ok(Self {
