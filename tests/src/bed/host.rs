@@ -142,10 +142,14 @@ impl Host {
     fn engine_unit(&self) -> String {
         let cgroup = &self.layout.cgroup;
         let extra = &self.options.engine_flags;
+        let dockerd = match std::env::var("SHOAL_BED_ENGINE") {
+            Ok(folder) => format!("/usr/bin/env PATH={folder}:{SEARCH_PATH} {folder}/dockerd"),
+            Err(_) => "/usr/sbin/dockerd".to_owned(),
+        };
         format!(
             "[Unit]\nDescription=Docker Engine of a bed host\n[Service]\nType=simple\n\
              ExecStartPre=/bin/rm -f /run/docker.pid\n\
-             ExecStart=/usr/sbin/dockerd --log-level warn --pidfile /run/docker.pid -H unix:///run/docker.sock \
+             ExecStart={dockerd} --log-level warn --pidfile /run/docker.pid -H unix:///run/docker.sock \
              --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent /{cgroup}/containers \
              --insecure-registry 10.99.0.0/24 {extra}\n\
              ExecReload=/bin/kill -s HUP $MAINPID\nKillMode=process\nRestart=no\nTimeoutStopSec=20s\n\
