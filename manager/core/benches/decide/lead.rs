@@ -142,6 +142,8 @@ impl Lead {
             });
             let reports = reports.collect();
             self.bench.apply(reports);
+            // As in a manager. A leader that slept through all of them would hold every task as it was before.
+            self.rest();
         }
         self.bench.now = now + HOUR_MS;
         self.hear();
