@@ -11,6 +11,7 @@ pub mod service;
 pub mod simulate;
 pub mod state;
 pub mod step;
+mod vec_map;
 pub mod why;
 
 #[cfg(test)]

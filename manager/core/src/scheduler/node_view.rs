@@ -14,6 +14,7 @@ use shoal_proto::task::{Fault, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use crate::state::State;
+use crate::vec_map::VecMap;
 
 /// How long a failure on a node counts against it. Swarm's number.
 pub const FAILURE_WINDOW_MS: u64 = 5 * 60 * 1_000;
@@ -63,10 +64,10 @@ pub struct NodeView {
     pub node: Arc<Node>,
     used: Resources,
     /// By the task whose place it was first.
-    places: BTreeMap<TaskId, Place>,
+    places: VecMap<TaskId, Place>,
     guests: BTreeMap<TaskId, Guest>,
     active_total: u32,
-    active_by_service: BTreeMap<ServiceId, u32>,
+    active_by_service: VecMap<ServiceId, u32>,
     failures: BTreeMap<(ServiceId, Digest), Vec<Timestamp>>,
     /// Only of tasks that have some.
     ports: BTreeMap<TaskId, BTreeSet<HostPort>>,
@@ -102,10 +103,10 @@ impl NodeView {
         let mut view = Self {
             node: Arc::clone(node),
             used: Resources::default(),
-            places: BTreeMap::new(),
+            places: VecMap::default(),
             guests: BTreeMap::new(),
             active_total: 0,
-            active_by_service: BTreeMap::new(),
+            active_by_service: VecMap::default(),
             failures: BTreeMap::new(),
             ports: BTreeMap::new(),
             given: BTreeMap::new(),
@@ -140,11 +141,12 @@ impl NodeView {
     fn add_at(&mut self, root: TaskId, task: &Task, demand: &Demand) {
         let (service, wanted) = (task.plan.service, task.plan.desired.wants_to_run());
         let before = self.share(root);
-        let place = self.places.entry(root).or_insert(Place {
+        let empty = Place {
             service,
             held: Resources::default(),
             wanted: false,
-        });
+        };
+        let place = self.places.or_insert(root, empty);
         place.hold(demand.resources);
         if root == task.id {
             place.wanted = wanted;
@@ -195,7 +197,7 @@ impl NodeView {
         follow(&mut self.used.memory_bytes, was.memory_bytes, is.memory_bytes);
         follow(&mut self.used.pids, was.pids, is.pids);
         if before.wanted != after.wanted {
-            let of_service = self.active_by_service.entry(service).or_default();
+            let of_service = self.active_by_service.or_insert(service, 0);
             for count in [of_service, &mut self.active_total] {
                 *count = if after.wanted { *count + 1 } else { *count - 1 };
             }
@@ -285,7 +287,7 @@ impl NodeView {
         let task = task?;
         match self.guests.get(&task) {
             Some(guest) => Some(guest.place),
-            None => self.places.contains_key(&task).then_some(task),
+            None => self.places.get(&task).map(|_| task),
         }
     }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use imbl::OrdMap;
 use shoal_proto::digest::Digest;
@@ -14,6 +15,7 @@ use shoal_proto::time::Timestamp;
 
 use super::object::{Object, ObjectKey};
 use super::table::Multi;
+use crate::vec_map::VecMap;
 
 /// A name as it is compared: case does not count.
 #[must_use]
@@ -27,7 +29,8 @@ pub(crate) struct Indexes {
     pub(crate) names: OrdMap<(Kind, String), ObjectKey>,
     /// Finds all tasks of a service, too: an index of their own would take 75 bytes for each.
     pub(crate) tasks_by_slot: Multi<(ServiceId, SlotKey), TaskId>,
-    pub(crate) tasks_by_node: Multi<NodeId, TaskId>,
+    /// A list for each: an entry touches many nodes, and would copy a way through one large tree for each of them.
+    pub(crate) tasks_by_node: OrdMap<NodeId, Arc<VecMap<TaskId, ()>>>,
     /// How many tasks are made of a revision.
     pub(crate) made_of: OrdMap<RevisionId, u64>,
     pub(crate) revisions_by_service: Multi<ServiceId, (u64, RevisionId)>,
@@ -171,10 +174,21 @@ impl Indexes {
         }
     }
 
+    fn list_on_node(&mut self, node: NodeId, task: TaskId, edit: Edit) {
+        let tasks = Arc::make_mut(self.tasks_by_node.entry(node).or_default());
+        match edit {
+            Edit::Insert => *tasks.or_insert(task, ()),
+            Edit::Remove => tasks.remove(&task),
+        }
+        if tasks.is_empty() {
+            self.tasks_by_node.remove(&node);
+        }
+    }
+
     /// The node of a task and its addresses: what `is_placed_alike` compares.
     fn each_place(&mut self, task: &Task, edit: Edit) {
         if let Some(node) = task.plan.node {
-            edit.on(&mut self.tasks_by_node, node, task.id);
+            self.list_on_node(node, task.id, edit);
         }
         for (network, address) in &task.plan.addresses {
             edit.on(&mut self.tasks_by_network, *network, task.id);

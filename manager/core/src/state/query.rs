@@ -166,9 +166,9 @@ impl State {
 
     /// All tasks that have this node, oldest id first.
     pub fn tasks_on_node(&self, node: NodeId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
-        self.indexes
-            .tasks_by_node
-            .of(&node)
+        let listed = self.indexes.tasks_by_node.get(&node).into_iter();
+        listed
+            .flat_map(|tasks| tasks.keys())
             .filter_map(|id| self.tasks.get(id))
     }
 

@@ -1,0 +1,90 @@
+//! An ordered map that is one list, for what there is of one node: up to some thousand entries, most of which come at the end.
+//! A tree that is filled in the order of its keys stays half empty.
+
+/// Entries by which a full list grows. Not twice as many: there is a list for every node.
+const GROWTH: usize = 16;
+
+/// Values in the order of their keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct VecMap<K, V>(Vec<(K, V)>);
+
+impl<K: Ord, V> VecMap<K, V> {
+    pub(crate) fn get(&self, key: &K) -> Option<&V> {
+        self.find(key).ok().map(|at| &self.0[at].1)
+    }
+
+    pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        self.find(key).ok().map(|at| &mut self.0[at].1)
+    }
+
+    /// The value of a key, which is `new` where it had none.
+    pub(crate) fn or_insert(&mut self, key: K, new: V) -> &mut V {
+        let at = self.find(&key).unwrap_or_else(|at| {
+            if self.0.len() == self.0.capacity() {
+                self.0.reserve_exact(GROWTH.max(self.0.len() / 8));
+            }
+            self.0.insert(at, (key, new));
+            at
+        });
+        &mut self.0[at].1
+    }
+
+    pub(crate) fn remove(&mut self, key: &K) {
+        if let Ok(at) = self.find(key) {
+            self.0.remove(at);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
+        self.0.iter().map(|(key, _)| key)
+    }
+
+    pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
+        self.0.iter().map(|(_, value)| value)
+    }
+
+    /// Where a key is, or would be. Ids grow, so the end is looked at first.
+    fn find(&self, key: &K) -> Result<usize, usize> {
+        match self.0.last() {
+            Some((last, _)) if last > key => self.0.binary_search_by(|(other, _)| other.cmp(key)),
+            Some((last, _)) if last == key => Ok(self.0.len() - 1),
+            _ => Err(self.0.len()),
+        }
+    }
+}
+
+impl<K, V> Default for VecMap<K, V> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::{any, prop, prop_assert, prop_assert_eq, proptest};
+
+    use super::VecMap;
+
+    proptest! {
+        #[test]
+        fn it_holds_what_a_tree_holds(edits in prop::collection::vec((0..40_u8, any::<Option<u8>>()), 0..200)) {
+            let (mut list, mut tree) = (VecMap::default(), BTreeMap::new());
+            for (key, value) in edits {
+                prop_assert_eq!(list.get(&key), tree.get(&key));
+                if let Some(value) = value {
+                    prop_assert_eq!(list.or_insert(key, value), tree.entry(key).or_insert(value));
+                } else {
+                    list.remove(&key);
+                    tree.remove(&key);
+                }
+                prop_assert!(list.keys().zip(list.values()).eq(&tree));
+            }
+        }
+    }
+}
