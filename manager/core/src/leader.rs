@@ -406,7 +406,7 @@ impl Leader {
 
     /// What this step means to change is looked at again: a group may meet a conflict.
     fn remember(&mut self, draft: &mut Draft<'_>) {
-        self.has_news = !draft.touched_nodes().is_empty();
+        self.has_news = draft.touched_nodes().next().is_some();
         self.services.extend(draft.touched_services());
         self.networks.extend(draft.pools.changed());
         let unheard = std::mem::take(&mut draft.unheard).into_iter();

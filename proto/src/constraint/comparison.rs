@@ -1,6 +1,7 @@
 //! One comparison of a constraint: a key, an operator and a value. Words and matching are Swarm's, but an unknown key is
 //! refused instead of never matching.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -181,16 +182,18 @@ impl Comparison {
 
 /// One word per processor: the kernel's and the image's words for it are the same.
 #[must_use]
-pub fn plain_arch(arch: &str) -> String {
-    let arch = arch.to_ascii_lowercase();
-    let plain = match arch.as_str() {
+pub fn plain_arch(arch: &str) -> Cow<'_, str> {
+    if arch.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        return plain_arch(&arch.to_ascii_lowercase()).into_owned().into();
+    }
+    let plain = match arch {
         "x86_64" | "x86-64" => "amd64",
         "aarch64" | "arm64/v8" => "arm64",
         "i386" | "i686" | "x86" => "386",
         "armhf" | "armv7l" | "armv6l" | "armel" => "arm",
         other => other,
     };
-    plain.to_owned()
+    plain.into()
 }
 
 fn split(text: &str) -> Result<(&str, Operator, &str), ConstraintError> {

@@ -337,10 +337,9 @@ impl<'a> Draft<'a> {
         std::mem::take(&mut self.stopped)
     }
 
-    /// Nodes whose tasks this step changes.
-    #[must_use]
-    pub fn touched_nodes(&self) -> BTreeSet<NodeId> {
-        self.tasks.values().filter_map(|task| task.plan.node).collect()
+    /// The node of each task that this step changes.
+    pub fn touched_nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.tasks.values().filter_map(|task| task.plan.node)
     }
 
     /// Services of which this step changes anything.

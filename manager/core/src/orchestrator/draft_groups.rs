@@ -75,20 +75,22 @@ impl Draft<'_> {
 
     /// The node whose loss is why a task is given up in this step: if it comes back first, it is not.
     fn lost_to(&self, task: &Task) -> Option<&Arc<Node>> {
+        let Reason::NodeDown(node) = task.plan.stop_reason.as_deref()? else {
+            return None;
+        };
         let before = self.state.task(task.id)?;
-        match task.plan.stop_reason.as_deref() {
-            Some(Reason::NodeDown(node)) if before.plan.stop_reason.is_none() => self.state.node(*node),
-            _ => None,
-        }
+        self.state
+            .node(*node)
+            .filter(|_| before.plan.stop_reason.is_none())
     }
 
     /// The lost node of a predecessor that is not waited for any longer: if it comes back first, it is.
     fn passed_over(&self, task: &Task) -> Option<&Arc<Node>> {
+        let (older, _) = task.plan.replaces()?;
         let before = self.state.task(task.id);
         let held = before.is_none_or(|before| before.plan.desired == DesiredState::Ready);
         let let_go = held && matches!(task.plan.desired, DesiredState::Running | DesiredState::Complete);
-        let (older, _) = task.plan.replaces().filter(|_| let_go)?;
-        let older = self.task(older).filter(|older| is_open(older))?;
+        let older = self.task(older).filter(|older| let_go && is_open(older))?;
         let node = older.plan.node.and_then(|node| self.state.node(node))?;
         is_lost(node).then_some(node)
     }
@@ -124,5 +126,10 @@ fn group_of(
     service: ServiceId,
     key: SlotKey,
 ) -> &mut Group {
-    groups.entry((service, key)).or_default()
+    // Room for what most of them are: one new task, which relies on its service, its revision and both halves of its node.
+    groups.entry((service, key)).or_insert_with(|| Group {
+        guards: Vec::with_capacity(5),
+        changes: Vec::with_capacity(1),
+        cause: None,
+    })
 }

@@ -1,7 +1,8 @@
 //! The filters: each says what keeps a task from a node, in numbers, or nothing. The first that speaks counts.
 //! They look at one node at a time and never rank.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use shoal_proto::constraint::{Constraint, parse, plain_arch};
 use shoal_proto::container::MountKind;
@@ -10,7 +11,7 @@ use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::node::{Availability, Node, NodeState};
 use shoal_proto::reason::Obstacle;
 use shoal_proto::resources::Resources;
-use shoal_proto::service::TaskTemplate;
+use shoal_proto::service::{Revision, TaskTemplate};
 use shoal_proto::time::Timestamp;
 
 use super::generic;
@@ -30,11 +31,18 @@ pub struct Request<'a> {
     pub template: &'a TaskTemplate,
     /// What each takes.
     pub demand: Demand,
-    constraints: Vec<(Result<Constraint, String>, &'a str)>,
+    constraints: Vec<(Parsed, &'a str)>,
     plugins: Vec<(&'static str, &'a str)>,
     /// Only where the tasks must be spread evenly, and the other nodes are known.
     skew: Option<Skew>,
 }
+
+/// A constraint, or why its text is none.
+type Parsed = Result<Arc<Constraint>, String>;
+
+/// Constraints that were read already, by their texts: many services have the same few.
+#[derive(Debug, Default)]
+pub(super) struct Constraints(BTreeMap<String, Parsed>);
 
 /// Where the data of a task's named local volumes binds it to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -57,19 +65,38 @@ pub struct Held {
     pub nodes: BTreeSet<NodeId>,
 }
 
+impl Constraints {
+    /// What tasks of a revision ask for.
+    pub(super) fn request<'a>(&mut self, of: &'a Revision) -> Request<'a> {
+        Request::with(of.service, of.digest, &of.template, |text| {
+            match self.0.get(text) {
+                Some(known) => known.clone(),
+                None => self.0.entry(text.to_owned()).or_insert(parsed(text)).clone(),
+            }
+        })
+    }
+}
+
 impl<'a> Request<'a> {
     /// What a task of this template asks for.
     #[must_use]
     pub fn of(service: ServiceId, content: Digest, template: &'a TaskTemplate) -> Self {
+        Self::with(service, content, template, parsed)
+    }
+
+    fn with(
+        service: ServiceId,
+        content: Digest,
+        template: &'a TaskTemplate,
+        mut read: impl FnMut(&str) -> Parsed,
+    ) -> Self {
         let constraints = template.placement.constraints.iter();
         Self {
             service,
             content,
             template,
             demand: Demand::of(template),
-            constraints: constraints
-                .map(|text| (parse(text).map_err(|error| error.to_string()), text.as_str()))
-                .collect(),
+            constraints: constraints.map(|text| (read(text), text.as_str())).collect(),
             plugins: plugins(template),
             skew: None,
         }
@@ -153,20 +180,26 @@ impl<'a> Request<'a> {
     /// All that it may ask of a node itself.
     pub(super) fn shape(&self) -> Shape {
         let placement = &self.template.placement;
-        let plugins = self.plugins.iter();
-        let plugins = plugins.map(|(kind, name)| format!("{kind}/{name}"));
-        (
-            placement.constraints.clone(),
-            placement.platforms.clone(),
-            plugins.collect(),
-        )
+        let constraints = placement.constraints.iter().map(|text| ["constraint", text, ""]);
+        let platforms = placement
+            .platforms
+            .iter()
+            .map(|one| ["platform", &one.os, &one.arch]);
+        let plugins = self.plugins.iter().map(|(kind, name)| ["plugin", kind, name]);
+        let mut shape = Shape::with_capacity(128);
+        for word in constraints.chain(platforms).chain(plugins).flatten() {
+            shape.extend(word.as_bytes());
+            // No text has this byte.
+            shape.push(u8::MAX);
+        }
+        shape
     }
 
     /// Whether the task suits nodes like this one, as far as they are alike: constraints that may tell them apart are
     /// left out.
     #[must_use]
     pub fn suits_the_like_of(&self, node: &Node) -> bool {
-        let holds = |parsed: &Result<Constraint, String>| match parsed {
+        let holds = |parsed: &Parsed| match parsed {
             Ok(constraint) => constraint.singles_out() || constraint.holds(node),
             Err(_) => false,
         };
@@ -183,7 +216,7 @@ impl<'a> Request<'a> {
     }
 
     fn failing<'s>(&'s self, node: &'s Node) -> impl Iterator<Item = Obstacle> + 's {
-        let fails = |parsed: &Result<Constraint, String>| match parsed {
+        let fails = |parsed: &Parsed| match parsed {
             Ok(constraint) => !constraint.holds(node),
             Err(_) => true,
         };
@@ -253,8 +286,8 @@ impl<'a> Request<'a> {
     fn max_replicas(&self, view: &NodeView, inherits: Option<TaskId>) -> Option<Obstacle> {
         let limit = self.template.placement.max_replicas_per_node;
         let own = u32::from(inherits.is_some_and(|old| view.holds_wanted(old)));
-        let others = u64::from(view.copies(self.service) - own);
-        (limit > 0 && others >= limit).then_some(Obstacle::MaxReplicas { limit })
+        let others = || u64::from(view.copies(self.service) - own);
+        (limit > 0 && others() >= limit).then_some(Obstacle::MaxReplicas { limit })
     }
 
     fn unevenness(&self, view: &NodeView) -> Option<Obstacle> {
@@ -289,6 +322,10 @@ fn availabilities(node: &Node) -> Vec<Obstacle> {
         _ => {}
     }
     found
+}
+
+fn parsed(text: &str) -> Parsed {
+    parse(text).map(Arc::new).map_err(|error| error.to_string())
 }
 
 fn shortages(missing: Resources) -> impl Iterator<Item = Obstacle> {

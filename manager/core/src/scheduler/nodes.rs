@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::NodeId;
-use shoal_proto::service::Platform;
 use shoal_proto::task::Task;
 
 use super::filter::Request;
@@ -28,8 +27,8 @@ struct Seated {
     seat: Option<Seat>,
 }
 
-/// All that a request may ask of a node itself.
-pub(super) type Shape = (Vec<String>, Vec<Platform>, Vec<String>);
+/// All that a request may ask of a node itself, as one key.
+pub(super) type Shape = Vec<u8>;
 
 /// Which kinds of nodes suit one shape of requests, by their numbers, as far as that was asked.
 #[derive(Debug, Clone, Default)]

@@ -2,17 +2,18 @@
 //! Writes into the draft and counts in the views; nothing else.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use shoal_proto::generic::Things;
-use shoal_proto::id::{NetworkId, NodeId, RevisionId, ServiceId, TaskId};
+use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::node::Node;
 use shoal_proto::reason::{Obstacle, Reason};
-use shoal_proto::service::{Revision, SlotKey};
+use shoal_proto::service::SlotKey;
 use shoal_proto::task::{Task, TaskState};
 
-use super::filter::{Binding, Request};
+use super::filter::{Binding, Constraints, Request};
 use super::heir::Heir;
 use super::node_view::NodeView;
 use super::nodes::Shape;
@@ -27,7 +28,7 @@ const IN_VAIN_MAX: usize = 1_000;
 
 /// Places what can be placed of these tasks; the others get the reason. Tasks that have a node stay.
 pub fn place(draft: &mut Draft<'_>, nodes: &mut Nodes, unplaced: &[TaskId]) {
-    let mut groups: BTreeMap<(bool, ServiceId, RevisionId), Vec<Arc<Task>>> = BTreeMap::new();
+    let mut tasks = Vec::with_capacity(unplaced.len());
     let mut successors: BTreeMap<ServiceId, Vec<TaskId>> = BTreeMap::new();
     for id in unplaced {
         let Some(task) = draft.shared_task(*id).filter(|task| needs_node(task)) else {
@@ -36,20 +37,22 @@ pub fn place(draft: &mut Draft<'_>, nodes: &mut Nodes, unplaced: &[TaskId]) {
         if task.plan.replaces.is_some() {
             successors.entry(task.plan.service).or_default().push(*id);
         }
-        // Tasks that can only be on one node take their room before those that have a choice.
-        let has_choice = !matches!(task.plan.slot, SlotKey::Node(_));
-        groups
-            .entry((has_choice, task.plan.service, task.plan.revision))
-            .or_default()
-            .push(Arc::clone(task));
+        tasks.push(Arc::clone(task));
     }
-    for ((_, service, revision), mut tasks) in groups {
-        tasks.sort_by_key(|task| (task.plan.slot, task.id));
-        if let Some(revision) = draft.revision(revision) {
-            let successors = successors.get(&service).map_or(&[][..], Vec::as_slice);
-            let succession = Succession::of(draft, service, successors);
-            Round::new(draft, nodes, &revision, succession).run(tasks);
-        }
+    // Tasks that can only be on one node take their room before those that have a choice.
+    let group_of = |task: &Task| (has_choice(task), task.plan.service, task.plan.revision);
+    tasks.sort_by_key(|task| (group_of(task), task.plan.slot, task.id));
+    let mut tasks = tasks.into_iter().peekable();
+    let mut constraints = Constraints::default();
+    while let Some(group @ (_, service, revision)) = tasks.peek().map(|task| group_of(task)) {
+        let alike = iter::from_fn(|| tasks.next_if(|task| group_of(task) == group));
+        let Some(revision) = draft.revision(revision) else {
+            alike.for_each(drop);
+            continue;
+        };
+        let successors = successors.get(&service).map_or(&[][..], Vec::as_slice);
+        let succession = Succession::of(draft, service, successors);
+        Round::new(draft, nodes, constraints.request(&revision), succession).run(alike);
     }
 }
 
@@ -77,20 +80,20 @@ impl<'r, 'd> Round<'r, 'd> {
     fn new(
         draft: &'r mut Draft<'d>,
         nodes: &'r mut Nodes,
-        of: &'r Arc<Revision>,
+        request: Request<'r>,
         succession: Succession,
     ) -> Self {
         let whose = Whose {
-            service: of.service,
-            content: of.digest,
+            service: request.service,
+            content: request.content,
             now: draft.now,
         };
-        let request = Request::of(of.service, of.digest, &of.template).among(nodes.iter(), &succession);
+        let request = request.among(nodes.iter(), &succession);
         Self {
             draft,
             nodes,
+            networks: networks_of(request.template),
             request,
-            networks: networks_of(&of.template),
             tree: None,
             succession,
             whose,
@@ -99,7 +102,7 @@ impl<'r, 'd> Round<'r, 'd> {
         }
     }
 
-    fn run(&mut self, tasks: Vec<Arc<Task>>) {
+    fn run(&mut self, tasks: impl Iterator<Item = Arc<Task>>) {
         let mut explained: Option<Reason> = None;
         for task in tasks {
             let id = task.id;

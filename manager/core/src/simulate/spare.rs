@@ -170,7 +170,7 @@ fn without(look: &Look<'_>, views: &mut Nodes, node: &Arc<Node>, tasks: &[&Arc<T
         is_bound: task.plan.pending.as_deref().is_some_and(is_bound),
     });
     let first = losses.min_by_key(|loss| loss.is_bound);
-    let mut touched = draft.touched_nodes();
+    let mut touched: BTreeSet<NodeId> = draft.touched_nodes().collect();
     touched.insert(node.id);
     views.renew(state, &touched);
     first

@@ -54,7 +54,9 @@ impl State {
                 repeated: true,
             };
         }
-        let (mut touched, mut events, mut results) = (BTreeSet::new(), Vec::new(), Vec::new());
+        let groups = proposal.groups.len();
+        let (mut events, mut results) = (Vec::with_capacity(groups), Vec::with_capacity(groups));
+        let mut touched = BTreeSet::new();
         let shared = Arc::new(proposal.cause.clone());
         for group in &proposal.groups {
             let own = group.cause.clone().map(Arc::new);
@@ -115,11 +117,14 @@ impl State {
             self.check(guard)?;
         }
         self.touch(group, touched)?;
-        Ok(group
-            .changes
-            .iter()
-            .filter_map(|change| self.write(entry, change, events))
-            .collect())
+        let mut written = Vec::with_capacity(group.changes.len());
+        written.extend(
+            group
+                .changes
+                .iter()
+                .filter_map(|change| self.write(entry, change, events)),
+        );
+        Ok(written)
     }
 
     /// Notes what a group changes, unless something of it cannot be.

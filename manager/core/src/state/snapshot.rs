@@ -17,6 +17,9 @@ use super::encode::{DecodeError, EncodeError, decode, encode};
 use super::event::Event;
 use super::object::Object;
 
+/// An entry goes into the trail in pieces of about this size: fresh memory for all of a large one cost more than its hash.
+const TRAIL_PIECE_BYTES: usize = 4 * 1_024;
+
 /// What is written of a state. A new field goes to the end and takes a default.
 #[derive(Serialize, Deserialize)]
 struct Snapshot {
@@ -105,11 +108,18 @@ impl State {
 
     pub(super) fn follow_trail(&mut self, index: u64, results: &[GroupResult], events: &[Event]) {
         let refused: Vec<_> = results.iter().map(|result| result.as_ref().err()).collect();
-        let left = |event: &'_ Event| event.after().cloned().ok_or_else(|| event.key());
-        let written: Vec<_> = events.iter().map(left).collect();
-        let step = (self.trail, index, refused, written);
-        let mut bytes = Vec::with_capacity(1_024 * (1 + events.len()));
-        rmp_serde::encode::write(&mut bytes, &step).expect("results and objects can always be encoded");
+        let mut bytes = Vec::with_capacity(2 * TRAIL_PIECE_BYTES);
+        rmp_serde::encode::write(&mut bytes, &(self.trail, index, refused))
+            .expect("results can always be encoded");
+        for event in events {
+            if bytes.len() > TRAIL_PIECE_BYTES {
+                let so_far = Digest::of(&bytes);
+                bytes.clear();
+                bytes.extend(so_far.as_bytes());
+            }
+            let left = event.after().ok_or_else(|| event.key());
+            rmp_serde::encode::write(&mut bytes, &left).expect("objects can always be encoded");
+        }
         self.trail = Digest::of(&bytes);
     }
 }

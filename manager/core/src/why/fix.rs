@@ -177,7 +177,7 @@ impl Candidate {
                 let known = view.node.status.description.as_ref()?;
                 self.service.platforms_add = vec![Platform {
                     os: known.os.clone(),
-                    arch: constraint::plain_arch(&known.arch),
+                    arch: constraint::plain_arch(&known.arch).into_owned(),
                 }];
                 weight::PLATFORM
             }
