@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_core::dispatcher::seen::Seen;
-use shoal_core::ids::IdSource;
 use shoal_core::state::{Group, Proposal, State};
 use shoal_core::step::Step;
 use shoal_proto::object::Cause;
@@ -16,6 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::ClusterClock;
+use crate::decider::Decider;
 use crate::machine::{Reply, StateMachine};
 use crate::raft::{ProposeError, RaftHandle};
 
@@ -23,20 +23,10 @@ use crate::raft::{ProposeError, RaftHandle};
 const CHUNK_CHANGES_MAX: usize = 250;
 /// Bytes of one proposal of a step, encoded; larger ones are halved.
 const CHUNK_GROUPS_MIN: usize = 1;
-/// After a proposal that was not accepted.
+/// After a step that was not decided, or not accepted.
 const RETRY: Duration = Duration::from_millis(500);
 /// Longest sleep: a step that was forgotten is made up for.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
-
-/// What decides. Made anew for every leadership.
-pub type Decide = Box<dyn FnMut(&State, &Seen, Timestamp) -> Step + Send>;
-
-/// The core's decisions, with a fresh source of ids.
-#[must_use]
-pub fn core_decisions() -> Decide {
-    let mut leader = shoal_core::leader::Leader::new(IdSource::from_entropy(rand::random()));
-    Box::new(move |state, seen, now| leader.step(state, seen, now))
-}
 
 /// What one leadership knows beyond the state.
 #[derive(Debug)]
@@ -137,12 +127,7 @@ impl LeaderHandle {
 }
 
 /// Runs until `stop`: waits for leadership, decides while it lasts.
-pub async fn run(
-    handle: LeaderHandle,
-    raft: RaftHandle,
-    make: impl Fn() -> Decide + Send + Sync,
-    stop: CancellationToken,
-) {
+pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut decider: Decider, stop: CancellationToken) {
     let mut leadership = raft.leadership();
     loop {
         let waited = tokio::select! {
@@ -160,7 +145,7 @@ pub async fn run(
             drop(lost);
         };
         tokio::select! {
-            () = lead(&handle, &raft, number, &make) => {}
+            () = lead(&handle, &raft, number, &mut decider) => {}
             () = lost => {}
             () = stop.cancelled() => {}
         }
@@ -170,8 +155,8 @@ pub async fn run(
     handle.end();
 }
 
-async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, make: &(impl Fn() -> Decide + Sync)) {
-    let mut decide = make();
+async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, decider: &mut Decider) {
+    decider.forget();
     let machine = handle.0.machine.clone();
     let mut applied = machine.applied();
     while handle.is_term(number) {
@@ -181,7 +166,15 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, make: &(imp
         let Some((seen, now)) = handle.look(&state) else {
             return;
         };
-        let step = decide(&state, &seen, now);
+        let step = match decider.step(raft, state, seen, now).await {
+            Ok(step) => step,
+            Err(error) => {
+                // Every manager would meet the same: this one goes on leading, so that an operator can take the cause away.
+                tracing::error!(%error, "a step was not decided; all is looked at anew");
+                tokio::time::sleep(RETRY).await;
+                continue;
+            }
+        };
         log_notes(&step);
         if step.groups.is_empty() {
             wait(handle, &mut applied, &step).await;
@@ -189,7 +182,7 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, make: &(imp
         }
         if let Err(error) = carry_out(handle, raft, step.groups).await {
             tracing::warn!(%error, "a step was not carried out; all is looked at anew");
-            decide = make();
+            decider.forget();
             tokio::time::sleep(RETRY).await;
         }
     }

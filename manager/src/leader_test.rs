@@ -11,8 +11,10 @@ use shoal_proto::network::{Network, NetworkSpec};
 use shoal_proto::time::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use super::{Decide, LeaderHandle, chunks, run, wait};
+use super::{LeaderHandle, chunks, run, wait};
+use crate::decider::{Decide, Decider};
 use crate::machine::StateMachine;
+use crate::raft::bed_test::{self, PATIENCE, eventually};
 use crate::raft::{self, Dial, DialError, Manager, RaftConfig, RaftHandle};
 
 struct Nobody;
@@ -70,7 +72,7 @@ async fn a_leader_decides_step_by_step_until_nothing_is_left_and_then_rests() {
     let running = tokio::spawn(run(
         handle.clone(),
         raft.clone(),
-        move || ten_networks(counted.clone()),
+        Decider::new(PATIENCE, move || ten_networks(counted.clone())),
         stop.clone(),
     ));
     let mut applied = machine.applied();
@@ -97,6 +99,46 @@ async fn a_leader_decides_step_by_step_until_nothing_is_left_and_then_rests() {
         "without leadership nothing is heard"
     );
     raft.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_leader_whose_step_panics_looks_at_everything_anew() {
+    let dir = tempfile::tempdir().unwrap();
+    let (machine, raft) = alone(dir.path()).await;
+    let (handle, stop) = (LeaderHandle::new(machine.clone()), CancellationToken::new());
+    let made = AtomicU64::new(0);
+    let decider = Decider::new(PATIENCE, move || match made.fetch_add(1, Ordering::SeqCst) {
+        0 => Box::new(|_, _, _| panic!("a mistake in what it remembers")),
+        _ => ten_networks(Arc::default()),
+    });
+    let running = tokio::spawn(run(handle, raft.clone(), decider, stop.clone()));
+    eventually("all is decided", || machine.state().networks().count() == 10).await;
+    stop.cancel();
+    running.await.unwrap();
+    raft.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_step_does_not_end_hands_over() {
+    let mut group = bed_test::Group::of(3, |_| {}).await;
+    let stuck = group.leader().await;
+    let stop = CancellationToken::new();
+    let end = stop.clone().drop_guard();
+    let until = stop.clone();
+    let decider = Decider::new(Duration::from_millis(100), move || {
+        let until = until.clone();
+        Box::new(move |_, _, _| {
+            futures::executor::block_on(until.cancelled());
+            Step::default()
+        })
+    });
+    let handle = LeaderHandle::new(Arc::new(StateMachine::new()));
+    let running = tokio::spawn(run(handle, group.hosts[stuck].raft().clone(), decider, stop));
+    let another_leads = || group.running().any(|n| n != stuck && group.now(n).may_decide());
+    eventually("another manager leads", another_leads).await;
+    drop(end);
+    running.await.unwrap();
+    group.stop().await;
 }
 
 #[tokio::test]

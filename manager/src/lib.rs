@@ -6,6 +6,7 @@ pub mod ca;
 pub mod clock;
 pub mod config;
 pub mod daemon;
+pub mod decider;
 pub mod identity;
 pub mod keeper;
 pub mod leader;

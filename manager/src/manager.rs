@@ -26,6 +26,7 @@ use tonic::transport::Server;
 use crate::api::ca::CaService;
 use crate::api::{Api, ApiConfig, ForwardLayer};
 use crate::ca::{StateMembers, standing};
+use crate::decider::Decider;
 use crate::identity::{Founded, keep_fresh};
 use crate::keeper;
 use crate::leader::{self, LeaderHandle};
@@ -212,7 +213,7 @@ impl Manager {
         self.spawn(leader::run(
             leader.clone(),
             raft.clone(),
-            leader::core_decisions,
+            Decider::of_core(),
             stop.clone(),
         ));
         self.spawn(keeper::run(leader, raft, machine, stop));

@@ -41,7 +41,7 @@ pub use start::start;
 pub use types::Manager;
 
 #[cfg(test)]
-mod bed_test;
+pub(crate) mod bed_test;
 #[cfg(test)]
 mod group_test;
 #[cfg(test)]
