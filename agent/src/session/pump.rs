@@ -122,6 +122,8 @@ impl<'a> Pump<'a> {
         let mut lost = self.beats.lost();
         // Whether there may be something to send.
         let mut full = true;
+        // What the host is now, until there is room to say it.
+        let mut untold = None;
         loop {
             tokio::select! {
                 message = down.message() => match message {
@@ -138,6 +140,10 @@ impl<'a> Pump<'a> {
                     let Ok(place) = place else {
                         return Over::Lost(format!("{} hears no more", self.address));
                     };
+                    if let Some(now) = untold.take() {
+                        place.send(wire::SessionUp { message: Some(Up::Description(now)) });
+                        continue;
+                    }
                     let report = outbox.reporter().take_next();
                     match report {
                         Some(report) => place.send(convert::up(report, self.epoch)),
@@ -152,11 +158,8 @@ impl<'a> Pump<'a> {
                     if changed.is_err() {
                         return Over::Lost("this agent is stopping".to_owned());
                     }
-                    let now = described.borrow_and_update().as_ref().map(Into::into);
-                    if let Some(now) = now {
-                        // A full queue means that the manager is slow; the next session says it.
-                        up.try_send(wire::SessionUp { message: Some(Up::Description(now)) }).ok();
-                    }
+                    untold = described.borrow_and_update().as_ref().map(Into::into);
+                    full = true;
                 }
             }
         }
