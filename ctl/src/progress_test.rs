@@ -119,6 +119,7 @@ fn task(id: u128, slot: u64, which: u128, desired: DesiredState, state: TaskStat
         revision: 1,
         up_to_date: which == NEW,
         unheard: Vec::new(),
+        unknown_since: None,
         progress: String::new(),
         host_ports: Vec::new(),
     }

@@ -36,6 +36,7 @@ fn task(state: TaskState) -> TaskRow {
         revision: 1,
         up_to_date: true,
         unheard: Vec::new(),
+        unknown_since: None,
         progress: String::new(),
         host_ports: Vec::new(),
     }

@@ -201,6 +201,8 @@ fn a_lost_host_is_replaced_and_its_return_leaves_no_duplicate() -> Result<()> {
     // Four: three of the two hosts that are left, and the one that still runs on the host nobody reaches.
     let during = cluster.wait_running("web", 4, SOON)?;
     assert_eq!(during.iter().filter(|one| one.host != 3).count(), 3);
+    let listed = cluster.ok("node ps h3")?;
+    assert!(listed.contains("unknown, was running"), "{listed}");
     cluster.bed.host(3).plug()?;
     cluster.wait_ready(3)?;
     cluster.wait_running("web", 3, SOON)?;

@@ -128,6 +128,8 @@ pub struct TaskRow {
     pub up_to_date: bool,
     /// Names of nodes that may have sent it connections longer than they should: they were not waited for.
     pub unheard: Vec<String>,
+    /// Since when its node is down, where it has not ended: its state is the last that was heard.
+    pub unknown_since: Option<Timestamp>,
     /// What the agent is at, where that is not stored.
     pub progress: String,
     /// Host ports of its template.
@@ -336,6 +338,7 @@ pub(super) fn task_row(row: wire::TaskRow) -> anyhow::Result<TaskRow> {
         revision: row.revision_number,
         up_to_date: row.up_to_date,
         unheard: row.unheard_names,
+        unknown_since: row.unknown_since_ms.map(Timestamp::from_ms),
         progress: row.progress,
         host_ports: row
             .host_ports

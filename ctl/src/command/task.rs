@@ -155,7 +155,10 @@ fn item(row: &TaskRow, older: bool, no_trunc: bool) -> Item {
             row.image.clone(),
             row.node.clone(),
             task.plan.desired.to_string(),
-            format!("{state} {}", since(task.status.since)),
+            match row.unknown_since {
+                Some(lost) => format!("unknown, was {} {}", task.status.state, since(lost)),
+                None => format!("{state} {}", since(task.status.since)),
+            },
             if no_trunc {
                 error.clone()
             } else {
@@ -172,6 +175,7 @@ fn item(row: &TaskRow, older: bool, no_trunc: bool) -> Item {
             "DesiredState": task.plan.desired.to_string(),
             "CurrentState": task.status.state.to_string(),
             "Since": inspect::time(task.status.since),
+            "UnknownSince": row.unknown_since.map(inspect::time),
             "Error": error,
             "NotWaitedFor": row.unheard,
             "Replaces": task.plan.replaces().map(|(t, why)| json!({"ID": t.to_string(), "Reason": why.to_string()})),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_core::orchestrator::content::is_up_to_date;
+use shoal_core::orchestrator::evict::is_lost;
 use shoal_core::state::{State, fold_name};
 use shoal_core::why::task::crash_loop;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
@@ -229,15 +230,12 @@ pub(crate) fn row(state: &State, task: &Arc<Task>, heard: &Progress) -> wire::Ta
     let revision = state.revision(task.plan.revision);
     let template = revision.map(|revision| &revision.template);
     let ports = template.map(|template| template.host_ports.iter().map(Into::into).collect());
+    let node = task.plan.node.and_then(|id| state.node(id));
+    let lost = node.filter(|node| is_lost(node) && !task.status.state.is_terminal());
     wire::TaskRow {
         task: Some(task.as_ref().into()),
         service_name: service.map(|service| service.name.clone()).unwrap_or_default(),
-        node_name: task
-            .plan
-            .node
-            .and_then(|id| state.node(id))
-            .map(|node| node.name().into_owned())
-            .unwrap_or_default(),
+        node_name: node.map(|node| node.name().into_owned()).unwrap_or_default(),
         image: template
             .map(|template| template.container.image.clone())
             .unwrap_or_default(),
@@ -253,6 +251,7 @@ pub(crate) fn row(state: &State, task: &Arc<Task>, heard: &Progress) -> wire::Ta
         host_ports: ports.unwrap_or_default(),
         up_to_date: is_up_to_date(state, task),
         unheard_names: unheard_names(state, task),
+        unknown_since_ms: lost.map(|node| node.status.since.as_ms()),
     }
 }
 
