@@ -561,7 +561,13 @@ fn logs_are_followed_and_had_of_one_task(cluster: &Cluster) -> Result<()> {
     cluster.ok("service create --name mute --log-driver none --no-resolve-image shoal/idle:1")?;
     let unread = ["the output of task", "does not support reading"];
     told(cluster, "shoal service logs mute", 0, &unread)?;
-    cluster.ok("service rm mute").map(drop)
+    // The cluster's choice counts for a service that makes none.
+    cluster.ok("cluster update --log-driver local")?;
+    cluster.ok("service create --name usual --no-resolve-image shoal/idle:1")?;
+    let its = "$(docker ps -q -f label=com.docker.swarm.service.name=usual)";
+    let driver = format!("docker inspect -f 'driver {{{{.HostConfig.LogConfig.Type}}}}' {its}");
+    told(cluster, &driver, 0, &["driver local"])?;
+    cluster.ok("service rm mute usual").map(drop)
 }
 
 fn an_interrupted_update_goes_on(cluster: &Cluster) -> Result<()> {

@@ -410,6 +410,10 @@ fn a_worker_is_promoted_and_demoted_where_a_manager_waits() -> Result<()> {
             .map_or(0, |all| all.iter().filter(|m| m["Voter"] == true).count());
         if voters == 3 { Ok(()) } else { Err(text) }
     })?;
+    // The session of the first agent began when there was one manager.
+    let newest = cluster.bed.host(3).address();
+    let kept = format!("grep -qF {newest}: /var/lib/shoal/identity/cluster.json");
+    first.wait_sh("the first host to know of the others", SOON, &kept)?;
     cluster.ok("node demote h3")?;
     cluster.bed.host(3).wait_sh(
         "its manager to wait again",

@@ -332,6 +332,12 @@ async fn the_same_is_refused_without_a_write(control: &mut ControlClient<Channel
         r#ref: made.id,
     };
     control.remove_service(gone).await.unwrap();
+    let listed = control.list_services(wire::ListRequest::default()).await.unwrap();
+    assert_eq!(
+        listed.into_inner().services,
+        [],
+        "what was removed counts no more"
+    );
 }
 
 #[tokio::test]

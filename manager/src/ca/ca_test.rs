@@ -426,6 +426,15 @@ fn the_state_holds_no_token_and_a_stored_authority_makes_the_same_ones() {
 }
 
 #[test]
+fn a_stored_authority_that_is_damaged_is_refused() {
+    let whole = House::new().cluster().ca.clone();
+    let (mut root, mut key) = (whole.clone(), whole);
+    root.certificate_pem.truncate(100);
+    key.key_pem.truncate(100);
+    assert!(Authority::from_state(&root).is_err() && Authority::from_state(&key).is_err());
+}
+
+#[test]
 fn standing_follows_the_recorded_key() {
     let mut house = House::new();
     let token = house.token(Role::Manager);

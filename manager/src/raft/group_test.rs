@@ -311,6 +311,22 @@ async fn a_manager_that_never_catches_up_is_taken_out_again_and_writes_go_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_manager_that_comes_back_at_another_address_is_reached_there() {
+    let mut group = Group::of(3, usual).await;
+    let moves = (group.leader().await + 1) % 3;
+    let host = &mut group.hosts[moves];
+    host.stop().await;
+    host.address = host.address.replace("127.0.0.1", "127.0.0.2");
+    host.start().await.unwrap();
+    let moved = host.manager();
+    group.write("meanwhile").await;
+    let leader = group.leader().await;
+    group.hosts[leader].raft().move_manager(moved).await.unwrap();
+    assert_eq!(group.agreed().await, ["meanwhile"]);
+    group.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leadership_is_transferred_on_request() {
     let mut group = Group::of(3, usual).await;
     group.write("one").await;
