@@ -19,6 +19,9 @@ use table::Row;
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
+/// The best of so many counts, as of SwarmKit's figures: one run on a shared machine may take twice as long as the next.
+const RUNS: usize = 3;
+
 /// Its name, and what measures it in a cluster of so many nodes.
 type Measure = (&'static str, fn(usize) -> Vec<Row>);
 
@@ -37,7 +40,13 @@ fn measure(nodes: usize, names: &[String]) {
     table::print_head(nodes);
     let is_named = |name: &str| names.is_empty() || names.iter().any(|wanted| wanted == name);
     for (_, rows) in MEASURES.iter().filter(|(name, _)| is_named(name)) {
-        for row in rows(nodes) {
+        let mut best = rows(nodes);
+        for _ in 1..RUNS {
+            best.iter_mut()
+                .zip(rows(nodes))
+                .for_each(|(row, again)| row.keep_better(again));
+        }
+        for row in best {
             row.print(nodes);
         }
     }

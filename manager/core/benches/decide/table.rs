@@ -120,6 +120,14 @@ impl Row {
         Self { what, tasks, ours }
     }
 
+    /// Takes the time of another run where that is better. Never its memory: it has used again what the first one left.
+    pub(crate) fn keep_better(&mut self, again: Self) {
+        let unit = self.what.unit();
+        if unit != Unit::Bytes && unit.times(again.ours, self.ours) > 1.0 {
+            *self = again;
+        }
+    }
+
     /// Prints it beside what is known of a cluster of so many nodes.
     pub(crate) fn print(&self, nodes: usize) {
         let (unit, known) = (self.what.unit(), Known::of(self.what, nodes));
