@@ -1,9 +1,6 @@
 //! An ordered map that is one list, for what there is of one node: up to some thousand entries, most of which come at the end.
 //! A tree that is filled in the order of its keys stays half empty.
 
-/// Entries by which a full list grows. Not twice as many: there is a list for every node.
-const GROWTH: usize = 16;
-
 /// Values in the order of their keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VecMap<K, V>(Vec<(K, V)>);
@@ -20,27 +17,10 @@ impl<K: Ord, V> VecMap<K, V> {
     /// The value of a key, which is `new` where it had none.
     pub(crate) fn or_insert(&mut self, key: K, new: V) -> &mut V {
         let at = self.find(&key).unwrap_or_else(|at| {
-            if self.0.len() == self.0.capacity() {
-                self.0.reserve_exact(GROWTH.max(self.0.len() / 8));
-            }
-            self.0.insert(at, (key, new));
+            insert_tightly(&mut self.0, at, (key, new));
             at
         });
         &mut self.0[at].1
-    }
-
-    pub(crate) fn remove(&mut self, key: &K) {
-        if let Ok(at) = self.find(key) {
-            self.0.remove(at);
-        }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub(crate) fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
-        self.0.iter().map(|(key, _)| key)
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
@@ -63,6 +43,14 @@ impl<K, V> Default for VecMap<K, V> {
     }
 }
 
+/// Inserts into a list that grows by an eighth when it is full, not to twice its size: there are many such lists.
+pub(crate) fn insert_tightly<T>(list: &mut Vec<T>, at: usize, value: T) {
+    if list.len() == list.capacity() {
+        list.reserve_exact((list.len() / 8).max(4));
+    }
+    list.insert(at, value);
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -73,17 +61,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_holds_what_a_tree_holds(edits in prop::collection::vec((0..40_u8, any::<Option<u8>>()), 0..200)) {
+        fn it_holds_what_a_tree_holds(edits in prop::collection::vec((0..40_u8, any::<u8>()), 0..200)) {
             let (mut list, mut tree) = (VecMap::default(), BTreeMap::new());
             for (key, value) in edits {
                 prop_assert_eq!(list.get(&key), tree.get(&key));
-                if let Some(value) = value {
-                    prop_assert_eq!(list.or_insert(key, value), tree.entry(key).or_insert(value));
-                } else {
-                    list.remove(&key);
-                    tree.remove(&key);
-                }
-                prop_assert!(list.keys().zip(list.values()).eq(&tree));
+                prop_assert_eq!(list.or_insert(key, value), tree.entry(key).or_insert(value));
+                prop_assert!(list.values().eq(tree.values()));
             }
         }
     }

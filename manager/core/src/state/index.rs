@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 
 use imbl::OrdMap;
 use shoal_proto::digest::Digest;
@@ -14,8 +13,10 @@ use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
 
 use super::object::{Object, ObjectKey};
-use super::table::Multi;
-use crate::vec_map::VecMap;
+use super::table::{Lists, Multi};
+
+/// Numbered slots whose tasks are in one list.
+const PAGE_SLOTS: u64 = 64;
 
 /// A name as it is compared: case does not count.
 #[must_use]
@@ -23,14 +24,21 @@ pub fn fold_name(name: &str) -> String {
     name.to_lowercase()
 }
 
+/// In which of its service's lists the tasks of a slot are. Pages are in the order of their slots.
+pub(crate) const fn page_of(slot: SlotKey) -> u64 {
+    match slot {
+        SlotKey::Number(number) => number / PAGE_SLOTS,
+        SlotKey::Node(_) => u64::MAX,
+    }
+}
+
 /// All indexes of a state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Indexes {
     pub(crate) names: OrdMap<(Kind, String), ObjectKey>,
-    /// Finds all tasks of a service, too: an index of their own would take 75 bytes for each.
-    pub(crate) tasks_by_slot: Multi<(ServiceId, SlotKey), TaskId>,
-    /// A list for each: an entry touches many nodes, and would copy a way through one large tree for each of them.
-    pub(crate) tasks_by_node: OrdMap<NodeId, Arc<VecMap<TaskId, ()>>>,
+    /// By service and [`page_of`] their slot.
+    pub(crate) tasks_by_slot: Lists<(ServiceId, u64), (SlotKey, TaskId)>,
+    pub(crate) tasks_by_node: Lists<NodeId, TaskId>,
     /// How many tasks are made of a revision.
     pub(crate) made_of: OrdMap<RevisionId, u64>,
     pub(crate) revisions_by_service: Multi<ServiceId, (u64, RevisionId)>,
@@ -103,7 +111,8 @@ impl Indexes {
         match object {
             Object::Task(task) => {
                 let plan = &task.plan;
-                edit.on(&mut self.tasks_by_slot, (plan.service, plan.slot), task.id);
+                let page = (plan.service, page_of(plan.slot));
+                edit.on_list(&mut self.tasks_by_slot, page, (plan.slot, task.id));
                 self.count_made_of(plan.revision, edit);
                 self.each_place(task, edit);
             }
@@ -174,21 +183,10 @@ impl Indexes {
         }
     }
 
-    fn list_on_node(&mut self, node: NodeId, task: TaskId, edit: Edit) {
-        let tasks = Arc::make_mut(self.tasks_by_node.entry(node).or_default());
-        match edit {
-            Edit::Insert => *tasks.or_insert(task, ()),
-            Edit::Remove => tasks.remove(&task),
-        }
-        if tasks.is_empty() {
-            self.tasks_by_node.remove(&node);
-        }
-    }
-
     /// The node of a task and its addresses: what `is_placed_alike` compares.
     fn each_place(&mut self, task: &Task, edit: Edit) {
         if let Some(node) = task.plan.node {
-            self.list_on_node(node, task.id, edit);
+            edit.on_list(&mut self.tasks_by_node, node, task.id);
         }
         for (network, address) in &task.plan.addresses {
             edit.on(&mut self.tasks_by_network, *network, task.id);
@@ -218,6 +216,13 @@ enum Edit {
 }
 
 impl Edit {
+    fn on_list<K: Ord + Copy, V: Ord + Copy>(self, index: &mut Lists<K, V>, key: K, value: V) {
+        match self {
+            Self::Insert => index.insert(key, value),
+            Self::Remove => index.remove(key, value),
+        }
+    }
+
     fn on<K: Ord + Clone, V: Ord + Clone>(self, index: &mut Multi<K, V>, key: K, value: V) {
         match self {
             Self::Insert => index.insert(key, value),

@@ -24,7 +24,7 @@ use shoal_proto::volume::Volume;
 use super::State;
 use super::blob::Blob;
 use super::change::LEVEL_MIN;
-use super::index::fold_name;
+use super::index::{fold_name, page_of};
 use super::object::{Object, ObjectKey};
 
 impl State {
@@ -148,8 +148,8 @@ impl State {
     pub fn tasks_of_service(&self, service: ServiceId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
         self.indexes
             .tasks_by_slot
-            .under(&service)
-            .filter_map(|id| self.tasks.get(id))
+            .within((service, 0)..=(service, u64::MAX))
+            .filter_map(|(_, id)| self.tasks.get(id))
     }
 
     /// All tasks of a slot, oldest id first.
@@ -158,18 +158,16 @@ impl State {
         service: ServiceId,
         slot: SlotKey,
     ) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
-        self.indexes
-            .tasks_by_slot
-            .of(&(service, slot))
-            .filter_map(|id| self.tasks.get(id))
+        let page = self.indexes.tasks_by_slot.of((service, page_of(slot)));
+        let first = page.partition_point(|(other, _)| *other < slot);
+        let end = page.partition_point(|(other, _)| *other <= slot);
+        page[first..end].iter().filter_map(|(_, id)| self.tasks.get(id))
     }
 
     /// All tasks that have this node, oldest id first.
     pub fn tasks_on_node(&self, node: NodeId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
-        let listed = self.indexes.tasks_by_node.get(&node).into_iter();
-        listed
-            .flat_map(|tasks| tasks.keys())
-            .filter_map(|id| self.tasks.get(id))
+        let listed = self.indexes.tasks_by_node.of(node);
+        listed.iter().filter_map(|id| self.tasks.get(id))
     }
 
     /// All tasks of a revision, slot by slot, and of each the oldest id first.

@@ -177,6 +177,19 @@ proptest! {
 }
 
 #[test]
+fn tasks_of_many_slots_are_found_in_order_after_reading_too() {
+    let mut fixture = Fixture::new();
+    let web = fixture.service("web", 200);
+    let made = [200, 64, 1, 63, 64].map(|slot| fixture.task(web, slot, None, TaskState::New));
+    let read = State::from_snapshot(&fixture.state.to_snapshot().unwrap()).unwrap();
+    assert_eq!(read, fixture.state);
+    let all: Vec<_> = read.tasks_of_service(web.0).map(|task| task.id).collect();
+    assert_eq!(all, [2, 3, 1, 4, 0].map(|nth| made[nth]));
+    let of_one = read.tasks_of_slot(web.0, read.task(made[1]).unwrap().plan.slot);
+    assert!(of_one.map(|task| task.id).eq([made[1], made[4]]));
+}
+
+#[test]
 fn what_has_one_cause_shares_it_after_reading_too() {
     let mut fixture = Fixture::new();
     let node = fixture.node();

@@ -4,12 +4,15 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::iter;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use equivalent::{Comparable, Equivalent};
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
+
+use crate::vec_map::insert_tightly;
 
 /// Objects of one kind by their key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,32 +114,6 @@ impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Comparable<(K, V)> for Edge<'_, Q> {
     }
 }
 
-/// The place before or after all values whose keys begin with this.
-struct Begin<'k, A>(&'k A, Ordering);
-
-impl<A: Ord, B, V> Equivalent<((A, B), V)> for Begin<'_, A> {
-    fn equivalent(&self, _: &((A, B), V)) -> bool {
-        false
-    }
-}
-
-impl<A: Ord, B, V> Comparable<((A, B), V)> for Begin<'_, A> {
-    fn compare(&self, ((begin, _), _): &((A, B), V)) -> Ordering {
-        self.0.cmp(begin).then(self.1)
-    }
-}
-
-impl<A: Ord + Clone, B: Ord + Clone, V: Ord + Clone> Multi<(A, B), V> {
-    /// The values of all keys that begin with this, by their keys.
-    pub(crate) fn under<'a>(
-        &'a self,
-        begin: &A,
-    ) -> impl DoubleEndedIterator<Item = &'a V> + use<'a, A, B, V> {
-        let edges = Begin(begin, Ordering::Less)..=Begin(begin, Ordering::Greater);
-        self.0.range(edges).map(|(_, value)| value)
-    }
-}
-
 impl<K: Ord + Clone, V: Ord + Clone> Multi<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) {
         self.0.insert((key, value));
@@ -173,5 +150,50 @@ impl<K: Ord + Clone, V: Ord + Clone> Multi<K, V> {
 impl<K: Ord + Clone, V: Ord + Clone> Default for Multi<K, V> {
     fn default() -> Self {
         Self(OrdSet::new())
+    }
+}
+
+/// The same as [`Multi`] where there is a value for every task: a list for each key, which takes a third of the memory. It is
+/// copied when it changes, so no key may have more than some thousand.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Lists<K: Ord, V>(OrdMap<K, Arc<Vec<V>>>);
+
+impl<K: Ord + Copy, V: Ord + Copy> Lists<K, V> {
+    pub(crate) fn insert(&mut self, key: K, value: V) {
+        let Some(list) = self.0.get_mut(&key) else {
+            self.0.insert(key, Arc::new(vec![value]));
+            return;
+        };
+        if let Err(at) = list.binary_search(&value) {
+            insert_tightly(Arc::make_mut(list), at, value);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, key: K, value: V) {
+        let Some(list) = self.0.get_mut(&key) else {
+            return;
+        };
+        if let Ok(at) = list.binary_search(&value) {
+            Arc::make_mut(list).remove(at);
+        }
+        if list.is_empty() {
+            self.0.remove(&key);
+        }
+    }
+
+    /// The values of a key.
+    pub(crate) fn of(&self, key: K) -> &[V] {
+        self.0.get(&key).map_or(&[], |list| list)
+    }
+
+    /// The values of these keys, by their keys.
+    pub(crate) fn within(&self, keys: RangeInclusive<K>) -> impl DoubleEndedIterator<Item = &V> {
+        self.0.range(keys).flat_map(|(_, list)| list.iter())
+    }
+}
+
+impl<K: Ord, V> Default for Lists<K, V> {
+    fn default() -> Self {
+        Self(OrdMap::new())
     }
 }
