@@ -95,6 +95,7 @@ fn look_for(copy: &Path, (number, mutant): (usize, &Mutant), seeds: u64) -> io::
 fn cargo(copy: &Path) -> Command {
     let mut command = Command::new(env!("CARGO"));
     command.args(["test", "--quiet", "--package", "shoal-sim"]);
+    command.arg("--config").arg(copy.join("../../.cargo/sim.toml"));
     command.current_dir(copy).env_remove(CHOICE);
     // What is planted need not be pretty.
     command.env("CARGO_TARGET_DIR", copy.join("target"));
