@@ -517,6 +517,7 @@ impl World {
                 one.facts.epoch = epoch;
             }
             Down::Update(update) => {
+                self.oracle.dismissed.extend(&update.removed);
                 let extent = update.extent;
                 let is_for_tasks =
                     extent == Extent::Complete || !update.tasks.is_empty() || !update.removed.is_empty();
@@ -534,6 +535,9 @@ impl World {
             }
             Down::Verdicts(verdicts) => {
                 for (task, verdict) in verdicts {
+                    self.oracle
+                        .dismissed
+                        .extend((verdict == Verdict::Remove).then_some(task));
                     match verdict {
                         Verdict::Keep => one.local.assignments.word_keep(task),
                         Verdict::Remove => one.local.assignments.word_remove(task),

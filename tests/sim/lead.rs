@@ -219,9 +219,11 @@ impl World {
         lead.seen.forget_gone(&state);
         let step = lead.leader.step(&state, &lead.seen, cluster_now);
         let proposals = entries_of(cluster_now, step.groups);
+        let led_ms = cluster_now.ms_since(lead.seen.led_since());
         let mut foreseen = None;
         // What is never written is judged by nobody.
         if term == self.term {
+            self.check_patience(&state, &proposals, led_ms);
             foreseen = self.check_choice(&state, &proposals, cluster_now);
             self.back_in_the_last_moment(&proposals);
         }

@@ -12,8 +12,6 @@ pub(crate) struct Mutant {
     pub(crate) from: &'static str,
     /// The wrong one.
     pub(crate) to: &'static str,
-    /// The story that finds it, where chance alone would prove little; else seeds do.
-    pub(crate) story: Option<&'static str>,
 }
 
 /// All of them. Their places are their numbers.
@@ -23,28 +21,24 @@ pub(crate) static MUTANTS: [Mutant; 10] = [
         file: "manager/core/src/state/apply.rs",
         from: "self.check(guard)?",
         to: "()",
-        story: None,
     },
     Mutant {
         name: "the epoch of a report is ignored",
         file: "manager/core/src/state/merge.rs",
         from: "report.epoch < stored.epoch || report.epoch < node_epoch",
         to: "false",
-        story: None,
     },
     Mutant {
         name: "a new leader gives nodes no new deadline",
         file: "manager/core/src/dispatcher/liveness.rs",
         from: "led_since + limit_ms",
         to: "node.status.since + limit_ms",
-        story: Some("the_loss_of_leaders_managers_and_agents_restarts_nothing"),
     },
     Mutant {
         name: "an update replaces one slot more than it may",
         file: "manager/core/src/orchestrator/update.rs",
         from: "at_once.saturating_sub(self.in_progress)",
         to: "at_once.saturating_add(1).saturating_sub(self.in_progress)",
-        story: None,
     },
     Mutant {
         name: "attempts are forgotten when a manager reads its snapshot",
@@ -57,14 +51,12 @@ pub(crate) static MUTANTS: [Mutant; 10] = [
             })),
             other => other,
         })",
-        story: None,
     },
     Mutant {
         name: "the place of a task that ended is not free",
         file: "manager/core/src/scheduler/node_view.rs",
         from: "!task.status.state.is_terminal()",
         to: "true",
-        story: None,
     },
     Mutant {
         name: "what a set does not list is removed",
@@ -79,27 +71,23 @@ pub(crate) static MUTANTS: [Mutant; 10] = [
             }
             one.local.assignments.apply(update)
         }",
-        story: Some("a_cluster_that_is_restored_from_before_a_service_stops_nothing_of_it"),
     },
     Mutant {
         name: "a replacement that is only ready is taken to run",
         file: "manager/core/src/orchestrator/act/pair.rs",
         from: "next.status.state == TaskState::Running",
         to: "next.status.state >= TaskState::Ready",
-        story: None,
     },
     Mutant {
         name: "a node is chosen without what it was given in the same round",
         file: "manager/core/src/scheduler/spread.rs",
         from: "self.nodes.push(Reverse(after))",
         to: "self.nodes.push(Reverse(best))",
-        story: Some("a_deployment_to_an_idle_cluster_is_even"),
     },
     Mutant {
         name: "an update that fails goes back to the last content, good or not",
         file: "manager/core/src/orchestrator/update/failure.rs",
         from: "[scope.service.good_revision, Some(rollout.from)]",
         to: "[Some(rollout.from), scope.service.good_revision]",
-        story: None,
     },
 ];

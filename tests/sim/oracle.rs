@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_agent::task::{Action, Ending};
+use shoal_core::dispatcher::liveness::silence_max_ms;
 use shoal_core::invariants::{self, Transition};
 use shoal_core::state::{Applied, Change, Event as Changed, GroupResult, Object, Proposal, State};
 use shoal_proto::id::{RequestId, TaskId};
+use shoal_proto::node::NodeState;
 use shoal_proto::reason::Reason;
 use shoal_proto::task::TaskState;
 use shoal_proto::time::Timestamp;
@@ -25,6 +27,8 @@ pub(crate) struct Oracle {
     pub(crate) made: BTreeSet<TaskId>,
     /// What really became of the containers.
     pub(crate) truth: Truth,
+    /// Tasks of which an agent was told by name that they are to go.
+    pub(crate) dismissed: BTreeSet<TaskId>,
     /// What each call was answered first.
     answers: BTreeMap<RequestId, Vec<GroupResult>>,
 }
@@ -103,6 +107,23 @@ impl World {
         })
     }
 
+    /// 31. No node is down by the word of a leader who has not listened for as long as a node may be silent.
+    pub(crate) fn check_patience(&self, saw: &State, proposals: &[Proposal], led_ms: u64) {
+        if led_ms >= silence_max_ms(saw.cluster_spec()) {
+            return;
+        }
+        let groups = proposals.iter().flat_map(|proposal| &proposal.groups);
+        for change in groups.flat_map(|group| &group.changes) {
+            if let Change::NodeStatus { node, status } = change
+                && status.state == NodeState::Down
+            {
+                self.fail(&format!(
+                    "node {node} is called down by who leads for {led_ms} ms"
+                ));
+            }
+        }
+    }
+
     /// Counts what an entry made.
     pub(crate) fn count_changes(&mut self, applied: &Applied) {
         for event in &applied.events {
@@ -142,7 +163,9 @@ impl World {
                     )
                 };
                 let own = record.is_some_and(|record| record.ending.as_ref().is_some_and(own));
-                if runs && wanted && !own {
+                let removed = &self.agents[agent].local.assignments.removed;
+                let presumed = removed.contains(id) && !self.oracle.dismissed.contains(id);
+                if presumed || (runs && wanted && !own) {
                     self.fail(&format!("agent {agent} stops task {id} without a word"));
                 }
             }

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::mutants::{MUTANTS, Mutant};
+use crate::mutants::MUTANTS;
 
 /// What is copied. The other packages are used from where they are.
 const COPIED: [&str; 2] = ["manager/core", "tests/sim"];
@@ -31,9 +31,9 @@ pub(crate) fn on(number: usize) -> bool {
 "#;
 
 /// Seeds that must hold in the copy as long as no mistake is made.
-const SOUND_SEEDS: &str = "20";
+const SOUND_SEEDS: u64 = 20;
 
-/// Makes every mistake, looks for it in so many seeds or in its story, and says what became of it. How many were not
+/// Makes every mistake, looks for it in so many seeds, and says what became of it. How many were not
 /// found.
 ///
 /// # Errors
@@ -54,17 +54,13 @@ pub(crate) fn run(seeds: u64) -> io::Result<usize> {
     fs::write(copy.join("tests/sim/mutant.rs"), MODULE)?;
     fs::write(copy.join("Cargo.toml"), manifest(&root)?)?;
     fs::copy(root.join("Cargo.lock"), copy.join("Cargo.lock"))?;
-    let built = cargo(&copy).args(["--test", "scenarios", "--no-run"]).status()?;
-    let sound = cargo(&copy)
-        .args(["--test", "sim", "--", "--seeds", SOUND_SEEDS])
-        .status()?;
-    if !built.success() || !sound.success() {
+    if !simulation(&copy, SOUND_SEEDS).status()?.success() {
         let words = format!("the copy in {COPY} does not hold without any mistake: see above");
         return Err(io::Error::other(words));
     }
     let mut missed = 0;
     for (number, mutant) in MUTANTS.iter().enumerate() {
-        let found = look_for(&copy, (number, mutant), seeds)?;
+        let found = look_for(&copy, number, seeds)?;
         missed += usize::from(found.is_none());
         let found = found.unwrap_or_else(|| "NOT FOUND".to_owned());
         println!("{number}: {}: {found}", mutant.name);
@@ -72,30 +68,32 @@ pub(crate) fn run(seeds: u64) -> io::Result<usize> {
     Ok(missed)
 }
 
-/// What finds a mistake.
-fn look_for(copy: &Path, (number, mutant): (usize, &Mutant), seeds: u64) -> io::Result<Option<String>> {
-    let mut command = cargo(copy);
-    command.env(CHOICE, number.to_string());
-    match mutant.story {
-        Some(story) => command.args(["--test", "scenarios", "--", "--exact", story]),
-        None => command.args(["--test", "sim", "--", "--seeds", &seeds.to_string()]),
-    };
-    let out = command.output()?;
+/// The seed that finds a mistake.
+fn look_for(copy: &Path, number: usize, seeds: u64) -> io::Result<Option<String>> {
+    let out = simulation(copy, seeds).env(CHOICE, number.to_string()).output()?;
     if out.status.success() {
         return Ok(None);
     }
     let said = String::from_utf8_lossy(&out.stderr);
-    let seed = said.lines().find(|line| line.starts_with("seed "));
-    Ok(Some(
-        seed.or(mutant.story).unwrap_or("it does not run").to_owned(),
-    ))
+    Ok(said
+        .lines()
+        .find(|line| line.starts_with("seed "))
+        .map(str::to_owned))
 }
 
-/// Tests of the copied simulation.
-fn cargo(copy: &Path) -> Command {
+/// So many seeds of the copy.
+fn simulation(copy: &Path, seeds: u64) -> Command {
     let mut command = Command::new(env!("CARGO"));
-    command.args(["test", "--quiet", "--package", "shoal-sim"]);
-    command.arg("--config").arg(copy.join("../../.cargo/sim.toml"));
+    command.args(["test", "--config", "../../.cargo/sim.toml", "--quiet"]);
+    command.args([
+        "--package",
+        "shoal-sim",
+        "--test",
+        "sim",
+        "--",
+        "--seeds",
+        &seeds.to_string(),
+    ]);
     command.current_dir(copy).env_remove(CHOICE);
     // What is planted need not be pretty.
     command.env("CARGO_TARGET_DIR", copy.join("target"));

@@ -1,5 +1,4 @@
-//! Every mistake that the simulation makes on purpose can still be made: its place is there, once, and so is the story
-//! that finds it.
+//! Every mistake that the simulation makes on purpose can still be made: its place is there, once.
 
 #[path = "../sim/mutants.rs"]
 mod table;
@@ -12,7 +11,6 @@ use table::MUTANTS;
 #[test]
 fn every_mutant_has_its_place() {
     let root = root();
-    let stories = fs::read_to_string(root.join("tests/sim/scenarios.rs")).expect("the stories");
     let mut broken = Vec::new();
     for mutant in &MUTANTS {
         let (name, file) = (mutant.name, mutant.file);
@@ -20,10 +18,6 @@ fn every_mutant_has_its_place() {
         let places = text.matches(mutant.from).count();
         if places != 1 || mutant.from == mutant.to {
             broken.push(format!("{name}: {file} has {:?} {places} times", mutant.from));
-        }
-        let missing = |story: &&str| !stories.contains(&format!("#[test]\nfn {story}()"));
-        if let Some(story) = mutant.story.filter(missing) {
-            broken.push(format!("{name}: no story {story}"));
         }
     }
     none(
