@@ -82,6 +82,8 @@ pub(crate) struct Links {
 #[derive(Default)]
 struct Known {
     links: HashMap<(u64, Lane), Link>,
+    // As they are now: openraft goes on calling a manager where it was when it was first called.
+    members: Vec<Manager>,
     heard: HashMap<u64, Heard>,
     // Those whose heartbeat connection was given up, until they answer over a new one.
     lost: HashSet<u64>,
@@ -99,7 +101,19 @@ impl Links {
         }
     }
 
+    /// Where the members are reached from now on.
+    pub(crate) fn follow(&self, members: Vec<Manager>) {
+        self.lock().members = members;
+    }
+
     pub(crate) async fn client(&self, to: &Manager, lane: Lane) -> Result<RaftClient<Channel>, DialError> {
+        let member = self
+            .lock()
+            .members
+            .iter()
+            .find(|m| m.raft_id == to.raft_id)
+            .cloned();
+        let to = member.as_ref().unwrap_or(to);
         let key = (to.raft_id, lane);
         if let Some(channel) = self.kept(&key, to) {
             return Ok(client(channel));

@@ -185,11 +185,9 @@ async fn watch_leadership(raft: Raft, me: u64, leadership: watch::Sender<Leaders
 async fn greet_others(handle: RaftHandle) {
     loop {
         let members = handle.members();
-        let others = members
-            .voters
-            .iter()
-            .chain(&members.learners)
-            .filter(|m| m.raft_id != handle.inner.me);
+        let members = [members.voters, members.learners].concat();
+        handle.inner.links.follow(members.clone());
+        let others = members.iter().filter(|m| m.raft_id != handle.inner.me);
         futures::future::join_all(others.map(|m| handle.greet(m))).await;
         tokio::time::sleep(GREET_AGAIN).await;
     }
