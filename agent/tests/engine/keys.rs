@@ -140,9 +140,14 @@ fn limits_of_memory_processor_and_processes() {
     };
     let script = "cat /sys/fs/cgroup/memory/memory.limit_in_bytes /sys/fs/cgroup/memory.max 2>/dev/null; \
                   cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null; cut -d' ' -f1 /sys/fs/cgroup/cpu.max 2>/dev/null; \
-                  cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max 2>/dev/null; \
-                  cat /sys/fs/cgroup/memory/memory.soft_limit_in_bytes /sys/fs/cgroup/memory.low 2>/dev/null";
-    sees(script, change, "67108864\n50000\n77\n33554432");
+                  cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max 2>/dev/null";
+    sees(script, change, "67108864\n50000\n77");
+    // The Engine is asked for this one: newer kernels take the soft limit of version 1 of control groups, and keep nothing.
+    let made = plan(&shell_with("", change), &Networks::new(), &facts()).expect("plan");
+    let id = block(shared().engine.create(&made)).expect("create");
+    let reserved = shared().docker(&["inspect", "--format", "{{.HostConfig.MemoryReservation}}", &id]);
+    assert_eq!(reserved, "33554432");
+    block(shared().engine.remove(&id)).expect("remove");
     let hungry = shell_with("tail /dev/zero", |t| t.resources.limits.memory_bytes = 16 << 20);
     let (seen, _) = shared().run(&hungry);
     assert_eq!((seen.exit_code, seen.oom_killed), (Some(137), true));
