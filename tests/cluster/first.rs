@@ -32,9 +32,8 @@ fn failed(host: &Host, addresses: &[(&str, String)], calls: usize) -> Result<Vec
         .collect();
     let lines = vec![targets.join("\n"); calls].join("\n");
     host.put("/tmp/calls", format!("{lines}\n"))?;
-    let run = format!(
-        "docker run --rm --network front shoal/traffic:1 traffic ask --tcp ${{1#*=}} --wait {WAIT_MS} 2>&1"
-    );
+    let by_hand = host.run_by_hand("front")?;
+    let run = format!("{by_hand} shoal/traffic:1 traffic ask --tcp ${{1#*=}} --wait {WAIT_MS} 2>&1");
     host.put(
         "/tmp/call",
         format!("#!/bin/sh\nsaid=$({run}) || echo \"${{1%%=*}}: $said\" >>/tmp/failed\n"),
@@ -51,7 +50,10 @@ fn failed(host: &Host, addresses: &[(&str, String)], calls: usize) -> Result<Vec
 /// Addresses of the virtual IP, of the task on this host, and of one elsewhere.
 fn targets(cluster: &Cluster, host: &Host) -> Result<[(&'static str, String); 3]> {
     let ask = |name: &str| {
-        let run = format!("docker run --rm --network front shoal/idle:1 nslookup -type=a {name}");
+        let run = format!(
+            "{} shoal/idle:1 nslookup -type=a {name}",
+            host.run_by_hand("front")?
+        );
         let text = host.sh(&run)?;
         let answer = text.split_once("Name:").map_or("", |(_, answer)| answer);
         let words = answer.split_whitespace();

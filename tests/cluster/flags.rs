@@ -541,12 +541,7 @@ fn a_start_interval_is_done_or_refused_by_the_engine_s_version() -> Result<()> {
     let create = "service create --name slow --health-cmd true --health-start-interval 1s --restart-condition none \
                   --no-resolve-image shoal/web:1";
     let host = cluster.bed.host(1);
-    let api = host.sh("docker version --format '{{.Server.APIVersion}}'")?;
-    let minor: u32 = api
-        .trim()
-        .trim_start_matches("1.")
-        .parse()
-        .expect("an API version");
+    let minor = host.engine_api()?;
     let out = cluster.shoal(create)?;
     if minor >= 44 {
         let running = cluster.wait_running("slow", 1, SOON)?;

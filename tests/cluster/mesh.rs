@@ -132,8 +132,9 @@ fn published_ports_find_tasks_whatever_networks_they_are_on() -> Result<()> {
         )?;
     }
     // While all is asked, a container that was started by hand talks to a service on its network.
+    let run = cluster.bed.host(2).run_by_hand("alpha")?;
     let mut by_hand = cluster.bed.host(2).spawn(&format!(
-        "exec docker run --rm --name lone --network alpha --volume /tmp/enough:/enough shoal/traffic:1 \
+        "exec {run} --name lone --volume /tmp/enough:/enough shoal/traffic:1 \
          traffic ask --tcp forth:9000 --pause 20 --fresh yes --wait {WAIT_MS} --until /enough/now \
          >/tmp/by_hand"
     ))?;

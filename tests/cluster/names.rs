@@ -196,7 +196,7 @@ fn a_stack_has_short_names(cluster: &Cluster) -> Result<()> {
 fn a_container_started_by_hand_asks(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     let virtual_ip = told(host, ("ask", "web"), 1)?;
-    let run = "docker run --rm --network front shoal/idle:1 nslookup -type=a";
+    let run = host.run_by_hand("front")? + " shoal/idle:1 nslookup -type=a";
     assert_eq!(addresses(&host.sh(&format!("{run} web 2>&1; true"))?), virtual_ip);
     let outside = host.sh(&format!("{run} example.org 2>&1; true"))?;
     assert!(outside.contains(OUTSIDE), "{outside}");

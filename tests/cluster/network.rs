@@ -212,7 +212,7 @@ fn the_mesh_answers_everywhere(cluster: &Cluster) -> Result<()> {
 
 fn a_container_started_by_hand_belongs(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
-    let run = "docker run --rm --network front shoal/traffic:1";
+    let run = host.run_by_hand("front")? + " shoal/traffic:1";
     let text = host.sh(&format!(
         "{run} traffic ask --tcp web:9000 --count 60 --fresh yes --wait {WAIT_MS}"
     ))?;

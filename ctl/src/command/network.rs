@@ -54,7 +54,7 @@ pub struct CreateArgs {
     /// No way out of the network
     #[arg(long)]
     internal: bool,
-    /// Containers started by hand may join
+    /// Containers started by hand may join; from Engine 28 on they need --dns with its gateway to find names
     #[arg(long)]
     attachable: bool,
     /// IPv6 addresses beside the IPv4 ones, from the cluster's own fd…/96

@@ -138,6 +138,25 @@ impl Host {
             .map_err(|source| BedError::File { path: link, source })
     }
 
+    /// The second number of the Engine's API: 41 for Engine 20.10, 48 for 28.0.
+    pub fn engine_api(&self) -> Result<u32> {
+        let api = self.sh("docker version --format '{{.Server.APIVersion}}'")?;
+        let minor = api.trim_start_matches("1.").parse();
+        minor.map_err(|_| BedError::Refused(format!("{api:?} is no version of the Engine's API")))
+    }
+
+    /// The first words of a command that runs a container by hand on a network of the cluster, as the guide has them for this
+    /// host's Engine.
+    pub fn run_by_hand(&self, network: &str) -> Result<String> {
+        let run = format!("docker run --rm --network {network}");
+        if self.engine_api()? < 48 {
+            return Ok(run);
+        }
+        let gateway = "{{(index .IPAM.Config 0).Gateway}}";
+        let gateway = self.sh(&format!("docker network inspect --format '{gateway}' {network}"))?;
+        Ok(format!("{run} --dns {gateway}"))
+    }
+
     /// The Engine's unit. Its containers live in a cgroup of their own, so that its own cost can be measured.
     fn engine_unit(&self) -> String {
         let cgroup = &self.layout.cgroup;
