@@ -183,7 +183,7 @@ fn a_container_that_cannot_be_made_says_which_key_is_at_fault() {
     let small = |t: &mut TaskTemplate| t.resources.limits.memory_bytes = 1 << 20;
     says(node, "", small, (Rejected, "Minimum memory limit allowed is 6MB"));
     let many = |t: &mut TaskTemplate| t.resources.limits.nano_cpus = 9_000_000_000_000;
-    says(node, "", many, (Rejected, "Range of CPUs is from"));
+    says(node, "", many, (Rejected, "of CPUs is from 0.01 to"));
 }
 
 #[test]
