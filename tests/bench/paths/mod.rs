@@ -43,7 +43,7 @@ pub(crate) fn measure(arguments: &Arguments) -> Result<()> {
         .iter()
         .flat_map(|arena| arena.paths())
         .filter(|path| wanted(path.name));
-    let paths: Vec<_> = paths.collect();
+    let mut paths: Vec<_> = paths.collect();
     if paths.is_empty() {
         bail!("no path has a name with one of {:?}", arguments.only);
     }
@@ -55,6 +55,8 @@ pub(crate) fn measure(arguments: &Arguments) -> Result<()> {
             eprintln!("{:<40} {found:?}", path.name);
             report.add(path.name, found);
         }
+        // Each path finds what the one before has left, such as connections that are still tracked: not always the same one.
+        paths.reverse();
         report.reachable_after(arenas[0].becomes_reachable()?);
         Ok(())
     });
