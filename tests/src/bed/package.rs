@@ -1,16 +1,17 @@
-//! Puts Shoal on hosts the way an operator does: builds the package, unpacks it on the host, runs its
-//! `install.sh`. Nothing reaches a host beside the tarball.
+//! Puts Shoal on hosts the way an operator does: builds the package, unpacks it, runs its `install.sh` on the host.
+//! Nothing reaches a host but what is in the tarball.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
 use super::host::Host;
+use super::layout::Layout;
 use super::run::{BedError, Output, Result, must};
 
 /// Names a tarball that is there already (set by `deploy/test`, so that not every test target packs one).
 const TARBALL_VARIABLE: &str = "SHOAL_TARBALL";
-/// Up to six hosts unpack two hundred megabytes at the same time, on one machine's disk.
+/// Up to six hosts copy two hundred megabytes at the same time, on one machine's disk.
 const INSTALL_WITHIN: Duration = Duration::from_secs(180);
 
 /// The package that this process installs, once it is packed. Hosts install at the same time: only one of them packs.
@@ -53,18 +54,33 @@ fn pack(profile: &str) -> Result<PathBuf> {
     Ok(PathBuf::from(last))
 }
 
-/// Unpacks the package on `host` and runs its `install.sh` with `arguments`.
+/// Lays the package into `shoal-package` on `host` and runs its `install.sh` with `arguments`.
 pub fn install(host: &Host, arguments: &str) -> Result<Output> {
-    let tarball = tarball()?;
-    host.put(
-        "/root/shoal.tar.gz",
-        std::fs::read(&tarball).map_err(|source| BedError::File {
-            path: tarball.clone(),
-            source,
-        })?,
-    )?;
+    let from = unpacked()?;
+    // All but the programs is the host's own, for tests that change it.
     host.exec_within(INSTALL_WITHIN, &format!(
-        "rm -rf shoal-package && mkdir shoal-package && tar -C shoal-package --strip-components=1 -xzf shoal.tar.gz \
-         && rm shoal.tar.gz && shoal-package/install.sh {arguments}"
+        "rm -rf shoal-package && mkdir shoal-package && tar -C {from} --exclude ./bin -c . | tar -C shoal-package -x \
+         && ln -s {from}/bin shoal-package/bin && shoal-package/install.sh {arguments}"
     ))
+}
+
+/// A folder that all hosts see, with what is in the tarball. Once for each tarball: on every host it was a sixth of all work.
+fn unpacked() -> Result<String> {
+    const UNPACK: &str = r#"set -e; mkdir -p "$2"; exec 9<"$2"; flock 9
+        to="$2/$(stat -c %s-%Y "$1")"
+        if ! [ -d "$to" ]; then
+          rm -rf "$2"/*; mkdir "$to.new"; tar -C "$to.new" --strip-components=1 -xzf "$1"; mv "$to.new" "$to"
+        fi
+        printf %s "$to""#;
+    let (tarball, folder) = (tarball()?, Layout::root().join("package"));
+    must(
+        "sh",
+        &[
+            "-c",
+            UNPACK,
+            "unpack",
+            &tarball.to_string_lossy(),
+            &folder.to_string_lossy(),
+        ],
+    )
 }
