@@ -1,5 +1,6 @@
 //! From how things should be and how they are to the steps between, in an order in which each can be done. Pure.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use super::model::{Desired, Device, End, Found, FoundDevice, Lane, Op, Rule, Up};
@@ -14,10 +15,11 @@ pub fn difference(desired: &Desired, found: &Found) -> Vec<Op> {
     let goes = |lane: &Lane| device_goes(desired.end(*lane), found.end(*lane));
     let gone: Vec<Lane> = Lane::ALL.into_iter().filter(goes).collect();
     ops.extend(gone.iter().map(|lane| Op::RemoveDevice(*lane)));
-    let bare = gone
-        .iter()
-        .fold(found.clone(), |found, lane| found.without_device(*lane));
-    let found = &bare;
+    let mut bare = Cow::Borrowed(found);
+    for lane in gone {
+        bare = Cow::Owned(bare.into_owned().without_device(lane));
+    }
+    let found = &*bare;
     for lane in Lane::ALL {
         device(&mut ops, lane, (desired.end(lane), found.end(lane)));
         on_device(&mut ops, lane, (desired.end(lane), found.end(lane)));

@@ -81,7 +81,7 @@ pub fn of(view: &View, side: Side) -> Ruleset {
         // `nft` takes no name that begins with a digit.
         let (name, members) = match port.prefer {
             Some(Prefer::Local) if !ready.near.is_empty() => (format!("near-{service}"), &ready.near),
-            _ => (format!("mesh-{service}"), &ready.all),
+            _ => (mesh_pool_name(service, ready, &pools), &ready.all),
         };
         let (set, kind) = bound_to(port).map_or(("open", OPEN), |_| ("open_at", OPEN_AT));
         let chain = format!("port-{}", key(port).replace(" . ", "-").replace(':', "_"));
@@ -166,6 +166,8 @@ struct Ready {
     all: BTreeSet<IpAddr>,
     /// Those on this node.
     near: BTreeSet<IpAddr>,
+    /// The network of one of them: of all, but in an update that changes it.
+    network: Option<NetworkId>,
 }
 
 /// Each ready task on the network with its own way out, which an update may change.
@@ -175,6 +177,7 @@ fn published(view: &View, side: Side) -> BTreeMap<ServiceId, Ready> {
     for end in ready.filter(|end| end.state == EndpointState::Ready) {
         if let Some(address) = end.mesh.and_then(|mesh| end.addresses.get(&mesh)) {
             let ready = published.entry(end.service).or_default();
+            ready.network = end.mesh;
             ready.all.insert(side.address(*address));
             if end.node == view.node {
                 ready.near.insert(side.address(*address));
@@ -187,6 +190,15 @@ fn published(view: &View, side: Side) -> BTreeMap<ServiceId, Ready> {
 fn pool_name(service: ServiceId, network: NetworkId) -> String {
     // `nft` takes no name that begins with a digit.
     format!("pool-{service}-{network}")
+}
+
+/// The pool of the virtual IP where that holds the same: the kernel finds a set by walking along all of them.
+fn mesh_pool_name(service: ServiceId, ready: &Ready, pools: &Members) -> String {
+    let is_same = |network: &NetworkId| pools.get(&(service, *network)) == Some(&ready.all);
+    match ready.network.filter(is_same) {
+        Some(network) => pool_name(service, network),
+        None => format!("mesh-{service}"),
+    }
 }
 
 fn goto(chain: &str) -> String {

@@ -36,7 +36,7 @@ fn a_ready_task_is_behind_the_virtual_ip_and_the_port() {
         let chain = way(set, key).replace("goto ", "");
         assert!(made.chains.contains_key(&chain), "{chain}");
     }
-    assert_eq!(made.pools.len(), 2);
+    assert_eq!(made.pools.len(), 1, "one for both");
     assert!(made.sets["selves"].elements.is_empty(), "it runs elsewhere");
 }
 
@@ -68,7 +68,7 @@ fn a_port_that_prefers_what_is_near_leads_elsewhere_only_while_nothing_near_is_r
         let pools = made.pools.values().map(|pool| pool.0.len());
         pools.collect::<Vec<_>>()
     };
-    assert_eq!(led(&with), [2, 1], "mesh, near");
+    assert_eq!(led(&with), [1, 2], "near, all");
     put(&mut with, (1, 1, 1, 1), EndpointState::Aside);
     assert_eq!(led(&with), [1], "both ports lead to the other node");
 }
@@ -149,11 +149,11 @@ fn a_task_on_a_host_without_ipv6_is_called_in_ipv4_alone() {
         let pools = made.pools.values().map(|pool| pool.0.len());
         pools.collect::<Vec<_>>()
     };
-    assert_eq!(led(&of_six(&with)), [2, 2], "port, virtual IP");
+    assert_eq!(led(&of_six(&with)), [2], "port and virtual IP");
     with.peers.get_mut(&node(2)).expect("it is there").ipv6 = None;
     assert_eq!(
         (led(&of(&with, Side::V4)), led(&of_six(&with))),
-        (vec![2, 2], vec![1, 1])
+        (vec![2], vec![1])
     );
 }
 

@@ -46,7 +46,7 @@ fn fits(desired: &Ruleset, found: &FoundRuleset) -> bool {
         .all(|(name, kind)| same(found.sets.get(name), kind.text(desired.family)));
     let chains_fit = desired.chains.iter().all(|(name, chain)| {
         let is = found.chains.get(name);
-        is.is_none_or(|is| is.base == chain.found().base)
+        is.is_none_or(|is| is.base == chain.base.map(|base| base.text()))
     });
     sets_fit && chains_fit
 }
