@@ -166,11 +166,11 @@ fn clash(ingress: &IngressPort, host: &HostPort) -> bool {
     same && share_an_address(ingress.host_ip, host.host_ip)
 }
 
-/// The number this port had, where it was an automatic one.
-fn kept(before: &[IngressPort], port: &IngressPort) -> Option<u16> {
+/// The automatic numbers that led to the same port of the container.
+fn kept(before: &[IngressPort], port: &IngressPort) -> impl Iterator<Item = u16> {
     before
         .iter()
-        .find(|old| old.protocol == port.protocol && old.container_port == port.container_port)
+        .filter(|old| old.protocol == port.protocol && old.container_port == port.container_port)
         .map(|old| old.published_port)
         .filter(|number| (AUTOMATIC_FIRST..=AUTOMATIC_LAST).contains(number))
 }
@@ -179,11 +179,10 @@ fn automatic(
     state: &State,
     service: ServiceId,
     mine: &BTreeSet<(Protocol, u16)>,
-    kept: Option<u16>,
+    kept: impl Iterator<Item = u16>,
     protocol: Protocol,
 ) -> Result<u16, PortError> {
-    kept.into_iter()
-        .chain(AUTOMATIC_FIRST..=AUTOMATIC_LAST)
+    kept.chain(AUTOMATIC_FIRST..=AUTOMATIC_LAST)
         .find(|number| {
             !mine.contains(&(protocol, *number)) && other_holder(state, service, protocol, *number).is_none()
         })

@@ -39,6 +39,14 @@ fn an_automatic_port_stays_when_the_service_changes() {
 }
 
 #[test]
+fn automatic_ports_stay_where_several_lead_to_one_of_the_container() {
+    let mut fixture = Fixture::new();
+    let (web, _) = fixture.service("web", 1);
+    let [asked, before] = [[8080, 0, 0], [8080, 30_007, 30_009]].map(|all| all.map(|at| port(at, 80)));
+    assert_eq!(allocate(&fixture.state, web, &asked, &before).unwrap(), before);
+}
+
+#[test]
 fn a_port_of_another_service_is_refused_with_its_name() {
     let mut fixture = Fixture::new();
     let (web, _) = fixture.service("web", 1);
