@@ -2,8 +2,7 @@
 
 use shoal_core::state::{Group, Object, State};
 use shoal_proto::object::Meta;
-use shoal_proto::registry::Registry;
-use shoal_proto::registry::registry_of;
+use shoal_proto::registry::{Registry, registry_of};
 use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
 
