@@ -311,15 +311,7 @@ impl Engine for DockerEngine {
     }
 
     async fn remove_network(&self, name: &str) -> EngineResult<()> {
-        match self
-            .client()?
-            .remove_network(name)
-            .await
-            .map_err(|error| self.refine(error))
-        {
-            Err(EngineError::Missing(_)) => Ok(()),
-            other => other,
-        }
+        network::remove(self, name).await
     }
 
     async fn connect(&self, container: &str, attachment: &Attachment) -> EngineResult<()> {

@@ -236,3 +236,19 @@ fn a_strangers_network_is_not_taken() {
     assert!(matches!(error, EngineError::Conflict(_)), "{error}");
     bed.docker(&["network", "rm", "theirs"]);
 }
+
+#[test]
+fn a_name_with_which_the_id_of_another_network_begins_is_a_name() {
+    let bed = shared();
+    let id = bed.docker(&["network", "create", "bystander"]);
+    let name = &id[..4];
+    block(bed.engine.remove_network(name)).expect("there is none to remove");
+    let wanted = network(89, name);
+    let assigned = on("true", std::slice::from_ref(&wanted), 7);
+    let made = plan(&assigned, &[wanted].into(), &facts()).expect("plan");
+    block(bed.engine.ensure_network(&made.networks[0])).expect("made");
+    let names = bed.docker(&["network", "ls", "--format", "{{.Name}}"]);
+    let there = |name: &str| names.lines().any(|line| line == name);
+    assert!(there(name) && there("bystander"), "{names}");
+    bed.docker(&["network", "rm", name, "bystander"]);
+}

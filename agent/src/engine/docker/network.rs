@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::net::Ipv6Addr;
 
-use bollard::models::{Ipam, IpamConfig, NetworkConnectRequest, NetworkCreateRequest, NetworkInspect};
+use bollard::models::{Ipam, IpamConfig, Network, NetworkConnectRequest, NetworkCreateRequest};
 use bollard::query_parameters::ListNetworksOptionsBuilder;
 use shoal_proto::network::OPTION_MTU;
 use shoal_proto::subnet::Subnet;
@@ -49,27 +49,18 @@ pub(super) async fn connect(
 
 pub(super) async fn ensure(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<()> {
     let client = engine.client()?;
-    match client
-        .inspect_network(&plan.name, None)
-        .await
-        .map_err(|error| engine.refine(error))
-    {
-        Ok(found) => {
-            let labels = found.labels.clone().unwrap_or_default();
-            let same = same_label(plan, &labels, LABEL_NETWORK) && is_as_planned(plan, &found);
-            if same {
-                return Ok(());
-            }
-            if !same_label(plan, &labels, LABEL_CLUSTER) {
-                return Err(EngineError::Conflict(format!(
-                    "network {} exists on this node and is not the cluster's: rename or remove it",
-                    plan.name
-                )));
-            }
-            remove_leftover(engine, &plan.name, &found.id.unwrap_or_default()).await?;
+    if let Some(found) = named(engine, &plan.name).await? {
+        let labels = found.labels.clone().unwrap_or_default();
+        if same_label(plan, &labels, LABEL_NETWORK) && is_as_planned(plan, &found) {
+            return Ok(());
         }
-        Err(EngineError::Missing(_)) => {}
-        Err(error) => return Err(error),
+        if !same_label(plan, &labels, LABEL_CLUSTER) {
+            return Err(EngineError::Conflict(format!(
+                "network {} exists on this node and is not the cluster's: rename or remove it",
+                plan.name
+            )));
+        }
+        remove_leftover(engine, &plan.name, &found.id.unwrap_or_default()).await?;
     }
     remove_overlapping(engine, plan).await?;
     match client
@@ -82,6 +73,32 @@ pub(super) async fn ensure(engine: &DockerEngine, plan: &NetworkPlan) -> EngineR
         Err(EngineError::Conflict(_)) => Ok(()),
         Err(EngineError::Refused(words)) if words.contains("already exists") => Ok(()),
         Err(error) => Err(error),
+    }
+}
+
+pub(super) async fn remove(engine: &DockerEngine, name: &str) -> EngineResult<()> {
+    match named(engine, name).await?.and_then(|found| found.id) {
+        Some(id) => remove_by_id(engine, &id).await,
+        None => Ok(()),
+    }
+}
+
+/// The network of exactly this name. Asked for one that it lacks, such as `db`, the Engine would answer with any whose id
+/// begins so.
+async fn named(engine: &DockerEngine, name: &str) -> EngineResult<Option<Network>> {
+    let options = ListNetworksOptionsBuilder::new()
+        .filters(&HashMap::from([("name", vec![name])]))
+        .build();
+    let alike = engine.client()?.list_networks(Some(options)).await;
+    let mut alike = alike.map_err(|error| engine.refine(error))?.into_iter();
+    Ok(alike.find(|found| found.name.as_deref() == Some(name)))
+}
+
+async fn remove_by_id(engine: &DockerEngine, id: &str) -> EngineResult<()> {
+    let removed = engine.client()?.remove_network(id).await;
+    match removed.map_err(|error| engine.refine(error)) {
+        Err(EngineError::Missing(_)) => Ok(()),
+        other => other,
     }
 }
 
@@ -112,20 +129,18 @@ async fn remove_overlapping(engine: &DockerEngine, plan: &NetworkPlan) -> Engine
 
 /// Takes away a network that was removed from the cluster and stands in the way of another.
 async fn remove_leftover(engine: &DockerEngine, name: &str, id: &str) -> EngineResult<()> {
-    let removed = engine.client()?.remove_network(id).await;
-    match removed.map_err(|error| engine.refine(error)) {
-        Ok(()) | Err(EngineError::Missing(_)) => Ok(()),
+    match remove_by_id(engine, id).await {
         Err(EngineError::Refused(words) | EngineError::Conflict(words)) => {
             Err(EngineError::Conflict(format!(
                 "an earlier network {name} still has containers on this node, which have to go first: {words}"
             )))
         }
-        Err(error) => Err(error),
+        other => other,
     }
 }
 
 /// Whether the Engine's network has the addresses and the bridge that are wanted now.
-fn is_as_planned(plan: &NetworkPlan, found: &NetworkInspect) -> bool {
+fn is_as_planned(plan: &NetworkPlan, found: &Network) -> bool {
     if plan.subnet.is_none() {
         return true;
     }
