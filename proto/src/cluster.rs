@@ -10,6 +10,7 @@ use crate::id::{ClusterId, NodeId};
 use crate::object::Meta;
 use crate::subnet::Subnet;
 use crate::time::Timestamp;
+use crate::unlock_key::UnlockKey;
 
 /// There is exactly one in a state.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +38,15 @@ pub struct Cluster {
     /// The overlay number given last; the next node gets one after it, so that a removed node's rests.
     #[serde(default)]
     pub last_overlay: u16,
+    /// The second root that is believed while one takes the place of another.
+    #[serde(default)]
+    pub rotation: Option<RootRotation>,
+    /// Whether managers need a key to start.
+    #[serde(default)]
+    pub autolock: Autolock,
+    /// What is left to do since one manager went on alone, if one ever did.
+    #[serde(default)]
+    pub recovery: Option<Recovery>,
 }
 
 impl Cluster {
@@ -55,8 +65,57 @@ impl Cluster {
             last_raft_id: 0,
             removed_nodes: Vec::new(),
             last_overlay: 0,
+            rotation: None,
+            autolock: Autolock::default(),
+            recovery: None,
         }
     }
+
+    /// The root certificates that are to be believed, PEM; the one that signs for nodes comes first.
+    #[must_use]
+    pub fn roots_pem(&self) -> String {
+        let second = match &self.rotation {
+            Some(RootRotation::Announced(next)) => &next.certificate_pem,
+            Some(RootRotation::Retiring { certificate_pem }) => certificate_pem,
+            None => "",
+        };
+        format!("{}{second}", self.ca.certificate_pem)
+    }
+}
+
+/// The two stages in which a root is replaced. Each ends when every daemon has confirmed it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RootRotation {
+    /// Nodes learn to believe the next root; the old one signs.
+    Announced(RootCa),
+    /// Nodes get certificates of the new root; the old one is still believed.
+    Retiring {
+        /// The old root, PEM. Its key is gone.
+        certificate_pem: String,
+    },
+}
+
+/// Whether managers need a key to start.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Autolock {
+    /// Counts the changes of `key`: a manager that reads its log again does not go back to an older one.
+    pub generation: u64,
+    /// None: they start by themselves.
+    pub key: Option<UnlockKey>,
+}
+
+/// What is left to do since one manager went on alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Recovery {
+    /// Tasks may run that the lost managers made in this time, and that nobody knows any more.
+    Gap {
+        /// The last that the survivor had heard.
+        since: Timestamp,
+        /// When it went on.
+        until: Timestamp,
+    },
+    /// An operator said that such tasks go.
+    Purged,
 }
 
 /// Removed nodes remembered by name. A forgotten one is still refused: it is not in the state.

@@ -34,6 +34,7 @@ pub mod subnet;
 pub mod task;
 pub mod time;
 pub mod tunnel_key;
+pub mod unlock_key;
 pub mod update;
 pub mod usage;
 pub mod view;

@@ -4,10 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use openraft::{Config, SnapshotPolicy};
+use shoal_proto::unlock_key::UnlockKey;
 
 use super::disk::{Probe, Room};
 use super::error::OpenError;
 use super::file::Layer;
+use super::types::Manager;
 
 /// An entry may not be larger than this, bytes.
 pub const MAX_ENTRY_BYTES: usize = 1024 * 1024;
@@ -42,6 +44,10 @@ pub struct RaftConfig {
     pub room: Room,
     /// Entries after which a snapshot is made, and entries kept behind it.
     pub snapshot: SnapshotRule,
+    /// Opens a directory that is locked.
+    pub unlock: Option<UnlockKey>,
+    /// Gives up all other members: this one, whose number is taken from the log, is the whole group from now on.
+    pub alone: Option<Manager>,
     pub(crate) layer: Option<Arc<dyn Layer>>,
     pub(crate) probe: Option<Probe>,
 }
@@ -74,6 +80,8 @@ impl RaftConfig {
             dir: dir.into(),
             room: Room::default(),
             snapshot: SnapshotRule::default(),
+            unlock: None,
+            alone: None,
             layer: None,
             probe: None,
         }

@@ -742,3 +742,30 @@ async fn a_manager_that_stopped_a_moment_ago_does_not_count_when_another_is_take
     group.write("writes go on").await;
     group.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_member_goes_on_alone_from_its_snapshot_and_log_and_the_group_grows_again() {
+    let mut group = Group::of(3, |config| {
+        (config.snapshot.entries, config.snapshot.kept) = (20, 0)
+    })
+    .await;
+    for n in 0..50 {
+        group.write(&format!("entry {n}")).await;
+    }
+    let before = group.agreed().await;
+    let survivor = group.hosts[1].manager();
+    group.stop().await;
+    group.hosts[1].config.alone = Some(survivor.clone());
+    group.hosts[1].start().await.unwrap();
+    assert_eq!(group.agreed().await, before);
+    assert_eq!(group.hosts[1].raft().members().voters, [survivor]);
+    group.hosts[0] = Host::new("fresh", &group.cuts, |_| {}).await;
+    group.hosts[1]
+        .raft()
+        .add_manager(group.hosts[0].manager(), PATIENCE)
+        .await
+        .unwrap();
+    group.write("after").await;
+    assert_eq!(group.agreed().await.len(), before.len() + 1);
+    group.stop().await;
+}

@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 use super::config::MAX_ENTRY_BYTES;
 use super::disk::{Disk, Full};
 use super::error::{ProposeError, ReadError};
+use super::keyring::Keyring;
 use super::leadership::Leadership;
 use super::log::Log;
 use super::network::Factory;
@@ -55,6 +56,7 @@ pub(crate) struct Inner {
     pub(crate) me: u64,
     pub(crate) raft: Raft,
     pub(crate) log: Log,
+    pub(crate) keyring: Mutex<Keyring>,
     pub(crate) disk: Arc<Disk>,
     pub(crate) links: Arc<Links>,
     pub(crate) factory: Factory,

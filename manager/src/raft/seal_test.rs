@@ -1,9 +1,14 @@
 //! What the seal must hold.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
 use super::*;
+use crate::raft::Keyring;
 
 fn sealer(dir: &Path) -> Sealer {
-    Sealer::open(&dir.join("key")).unwrap()
+    Keyring::open(dir, None).unwrap().sealer()
 }
 
 #[test]
@@ -66,7 +71,7 @@ fn the_key_file_is_readable_by_its_owner_only_and_refused_otherwise() {
     drop(sealer(dir.path()));
     assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
-    let said = Sealer::open(&path).err().unwrap().to_string();
+    let said = Keyring::open(dir.path(), None).err().unwrap().to_string();
     assert!(said.contains("0644") && said.contains("0600"), "{said}");
 }
 
@@ -79,8 +84,21 @@ fn a_cut_key_file_is_refused() {
     for len in 0..whole.len() {
         fs::write(&path, &whole[..len]).unwrap();
         assert!(
-            Sealer::open(&path).is_err(),
+            Keyring::open(dir.path(), None).is_err(),
             "a key file of {len} bytes was taken"
         );
     }
+}
+
+#[test]
+fn the_key_file_of_the_first_builds_is_read() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(sealer(dir.path()));
+    fs::write(
+        dir.path().join("key"),
+        [b"SHOALKEY\x01".as_slice(), &[7; 32]].concat(),
+    )
+    .unwrap();
+    let sealed = Sealer::new(&[7; 32]).seal(b"x", b"y");
+    assert_eq!(sealer(dir.path()).open_record(b"x", &sealed).unwrap(), b"y");
 }

@@ -6,12 +6,12 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use super::error::OpenError;
 use super::file::sync_dir_of;
 use super::record::{decode_position, encode_position};
-use super::seal::{SealError, Sealer};
+use super::seal::{SealError, Sealer, Session};
 use super::types::{LogId, SnapshotMeta, term_of};
 
 const MAGIC: &[u8; 8] = b"SHOALSNP";
@@ -30,6 +30,8 @@ const KEPT: usize = 2;
 pub(crate) struct Snapshots {
     dir: PathBuf,
     sealer: Arc<Sealer>,
+    // One at a time changes the files that are kept.
+    turn: Mutex<()>,
 }
 
 /// A snapshot on this disk: kept, or received and not yet taken over.
@@ -38,6 +40,8 @@ pub(crate) struct Stored {
     pub(crate) path: PathBuf,
     pub(crate) meta: SnapshotMeta,
     pub(crate) size_bytes: u64,
+    /// What sealed when it was begun or found.
+    session: Session,
 }
 
 impl Snapshots {
@@ -57,6 +61,7 @@ impl Snapshots {
         Ok(Snapshots {
             dir: dir.to_path_buf(),
             sealer,
+            turn: Mutex::new(()),
         })
     }
 
@@ -103,6 +108,7 @@ impl Snapshots {
                 path,
                 meta,
                 size_bytes: 0,
+                session: self.sealer.session(),
             },
             pending: Vec::new(),
             pieces: 0,
@@ -119,6 +125,11 @@ impl Snapshots {
 
     /// Makes a finished file the newest snapshot, and drops the oldest.
     pub(crate) fn keep(&self, stored: &Stored) -> io::Result<Stored> {
+        let _turn = self.turn.lock().expect("no holder of this lock panics");
+        if stored.session != self.sealer.session() {
+            // The key was changed while it was written, and the old one may be gone from the disk.
+            self.write_anew(stored)?;
+        }
         let path = self.dir.join(format!("{}.snap", name_of(&stored.meta)));
         if stored.path != path {
             fs::rename(&stored.path, &path)?;
@@ -132,6 +143,36 @@ impl Snapshots {
             path,
             ..stored.clone()
         })
+    }
+
+    /// Seals those that are kept with the key that is current. A damaged one that a newer has replaced is left.
+    pub(crate) fn reseal(&self) -> io::Result<()> {
+        let _turn = self.turn.lock().expect("no holder of this lock panics");
+        let newest = self.newest().map_err(io::Error::other)?;
+        for path in self.kept()? {
+            match self.inspect(&path) {
+                Ok(stored) => self.write_anew(&stored)?,
+                Err(_) if newest.as_ref().is_some_and(|newest| path < newest.path) => {}
+                Err(error) => return Err(io::Error::other(error)),
+            }
+        }
+        Ok(())
+    }
+
+    fn write_anew(&self, stored: &Stored) -> io::Result<()> {
+        let bytes = self.read_all(stored)?;
+        fs::rename(self.write_all(&stored.meta, &bytes)?.path, &stored.path)?;
+        sync_dir_of(&stored.path)
+    }
+
+    /// A whole snapshot, synced. It is not kept yet.
+    pub(crate) fn write_all(&self, meta: &SnapshotMeta, bytes: &[u8]) -> io::Result<Stored> {
+        let mut writing = self.create(meta.clone())?;
+        if let Err(error) = writing.write(bytes) {
+            writing.abandon();
+            return Err(error);
+        }
+        writing.finish()
     }
 
     /// Opens a snapshot for reading.
@@ -178,6 +219,7 @@ impl Snapshots {
             path: path.to_path_buf(),
             meta,
             size_bytes,
+            session: self.sealer.session(),
         })
     }
 

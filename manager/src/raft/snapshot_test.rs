@@ -4,7 +4,7 @@ use super::*;
 use crate::raft::types::log_id;
 
 fn snapshots(dir: &Path) -> Snapshots {
-    let sealer = Arc::new(Sealer::open(&dir.join("key")).unwrap());
+    let sealer = Arc::new(crate::raft::Keyring::open(dir, None).unwrap().sealer());
     Snapshots::open(&dir.join("snapshots"), sealer).unwrap()
 }
 
@@ -94,4 +94,18 @@ fn a_newer_format_is_refused_naming_both() {
     fs::write(&only.path, bytes).unwrap();
     let said = snapshots.newest().unwrap_err().to_string();
     assert!(said.contains("format 7") && said.contains("up to 1"), "{said}");
+}
+
+#[test]
+fn a_snapshot_that_was_begun_under_one_key_is_kept_under_the_next() {
+    let dir = tempfile::tempdir().unwrap();
+    let before = snapshots(dir.path());
+    let begun = before.write_all(&meta(1), b"the state").unwrap();
+    before.sealer.turn_to(&[9; 32]);
+    before.keep(&begun).unwrap();
+    let after = Snapshots::open(&before.dir, Arc::new(Sealer::new(&[9; 32]))).unwrap();
+    assert_eq!(
+        after.read_all(&after.newest().unwrap().unwrap()).unwrap(),
+        b"the state"
+    );
 }

@@ -16,6 +16,7 @@ use super::disk::Disk;
 use super::error::OpenError;
 use super::file::sync_dir_of;
 use super::handle::{Inner, RaftHandle, proposals};
+use super::keyring::Keyring;
 use super::leadership::Leadership;
 use super::log::{Log, LogConfig};
 use super::machine::Machine;
@@ -23,7 +24,6 @@ use super::network::Factory;
 use super::network_dial::{Dial, Links};
 use super::network_serve::Service;
 use super::nudge;
-use super::seal::Sealer;
 use super::snapshot::Snapshots;
 use super::store::{Applied, MachineStore};
 use super::types::{Raft, Types};
@@ -58,7 +58,13 @@ pub async fn start(
         let config = config.clone();
         move || open(&config, machine)
     });
-    let (log, store, disk, snapshots) = opened.await.map_err(|e| OpenError::Start(e.to_string()))??;
+    let (keyring, log, store, disk, snapshots) =
+        opened.await.map_err(|e| OpenError::Start(e.to_string()))??;
+    if let Some(me) = config.alone.clone() {
+        log.go_alone(me)
+            .await
+            .map_err(|e| OpenError::Start(e.to_string()))?;
+    }
     let me = log.raft_id();
     let applied = store.watch();
     let links = Arc::new(Links::new(me, level, dial));
@@ -82,6 +88,7 @@ pub async fn start(
         me,
         raft,
         log,
+        keyring: tokio::sync::Mutex::new(keyring),
         disk,
         links,
         factory,
@@ -102,11 +109,12 @@ pub async fn start(
     Ok(handle)
 }
 
-type Opened = (Log, MachineStore, Arc<Disk>, Arc<Snapshots>);
+type Opened = (Keyring, Log, MachineStore, Arc<Disk>, Arc<Snapshots>);
 
 fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<Opened, OpenError> {
     make_dir(&config.dir)?;
-    let sealer = Arc::new(Sealer::open(&config.dir.join("key"))?);
+    let keyring = Keyring::open(&config.dir, config.unlock.clone())?;
+    let sealer = Arc::new(keyring.sealer());
     let disk = Arc::new(Disk::open(&config.dir, config.room, config.probe.clone()));
     let snapshots = Arc::new(Snapshots::open(&config.dir.join("snapshots"), sealer.clone())?);
     let newest = snapshots.newest()?;
@@ -118,7 +126,7 @@ fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<Opened, OpenEr
     };
     let log = Log::open(log_config, sealer, disk.clone())?;
     let store = MachineStore::new(machine, snapshots.clone(), newest, disk.clone());
-    Ok((log, store, disk, snapshots))
+    Ok((keyring, log, store, disk, snapshots))
 }
 
 fn make_dir(dir: &Path) -> Result<(), OpenError> {

@@ -131,12 +131,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
 }
 
 fn write_kept(snapshots: &Snapshots, meta: &SnapshotMeta, bytes: &[u8]) -> io::Result<Stored> {
-    let mut writing = snapshots.create(meta.clone())?;
-    if let Err(error) = writing.write(bytes) {
-        writing.abandon();
-        return Err(error);
-    }
-    snapshots.keep(&writing.finish()?)
+    snapshots.keep(&snapshots.write_all(meta, bytes)?)
 }
 
 fn set_newest(newest: &Mutex<Option<Stored>>, stored: &Stored) {

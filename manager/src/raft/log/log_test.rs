@@ -18,7 +18,7 @@ const ROOM: Room = Room {
 };
 
 fn open_with(dir: &Path, layer: Option<Arc<dyn Layer>>) -> Result<Log, OpenError> {
-    let sealer = Arc::new(Sealer::open(&dir.join("key"))?);
+    let sealer = Arc::new(crate::raft::Keyring::open(dir, None)?.sealer());
     let disk = Arc::new(Disk::open(dir, ROOM, None));
     let config = LogConfig {
         dir: dir.to_path_buf(),
@@ -60,7 +60,7 @@ impl StoreBuilder<Types, Log, MachineStore, tempfile::TempDir> for Stores {
     async fn build(&self) -> Result<(tempfile::TempDir, Log, MachineStore), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("key");
-        let sealer = Arc::new(Sealer::open(&self.0.path().join("key")).unwrap());
+        let sealer = Arc::new(crate::raft::Keyring::open(self.0.path(), None).unwrap().sealer());
         fs::copy(self.0.path().join("key"), key).unwrap();
         let disk = Arc::new(Disk::open(dir.path(), ROOM, None));
         let snapshots = Arc::new(Snapshots::open(&dir.path().join("snapshots"), sealer).unwrap());

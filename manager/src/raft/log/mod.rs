@@ -8,6 +8,7 @@ mod view;
 mod witness;
 mod writer;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::fs;
 use std::io;
@@ -27,13 +28,19 @@ use super::disk::Disk;
 use super::error::OpenError;
 use super::file::{Layer, sync_dir_of};
 use super::seal::Sealer;
-use super::types::{Entry, LogId, Types, Vote};
+use super::types::{Entry, LogId, Manager, Membership, Payload, Types, Vote, log_id};
 
 /// Bytes of entries sent to another manager in one message, and read at once when they are applied.
 const READ_BYTES: usize = 1024 * 1024 + 64 * 1024;
 
 /// Entries in one such message.
 const READ_ENTRIES: u64 = 512;
+
+/// Entries sealed anew in one write, so that Raft never waits long behind it.
+const RESEAL_ENTRIES: u64 = 32;
+
+/// Terms that a manager skips when it goes on alone: more than the others can have had without it.
+const TERMS_SKIPPED: u64 = 1_000_000;
 
 /// Where the log is and what it stands on.
 pub(crate) struct LogConfig {
@@ -134,6 +141,50 @@ impl Log {
     pub(crate) fn is_pristine(&self) -> bool {
         let view = self.shared.view();
         view.vote.is_none() && view.last.is_none()
+    }
+
+    pub(crate) fn sealer(&self) -> &Sealer {
+        &self.shared.sealer
+    }
+
+    /// Seals every record with the key that is current.
+    pub(crate) async fn reseal(&self) -> io::Result<()> {
+        let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+        let first = index(self.shared.view().purged);
+        let last = index(self.shared.view().last);
+        // From zero and to the end: the file may hold what the view has given up already.
+        let mut from = 0;
+        for upto in (first..last).step_by(RESEAL_ENTRIES as usize).chain([u64::MAX]) {
+            self.written(vec![Change::Reseal(from..upto)]).await?;
+            from = upto;
+        }
+        Ok(())
+    }
+
+    /// Appends a group of `me` alone, before Raft reads the log. All that the log holds will count, committed or not: the
+    /// others may have acknowledged it.
+    pub(crate) async fn go_alone(&self, me: Manager) -> io::Result<()> {
+        let (vote, last) = {
+            let view = self.shared.view();
+            view.vote
+                .zip(view.last)
+                .ok_or_else(|| io::Error::other("the log is empty: there is nothing to recover"))?
+        };
+        let (raft_id, term) = (self.raft_id, vote.leader_id.term + TERMS_SKIPPED);
+        let members = BTreeMap::from([(raft_id, Manager { raft_id, ..me })]);
+        let group = Membership::new(vec![BTreeSet::from([raft_id])], members).map_err(io::Error::other)?;
+        let entry = Entry {
+            log_id: log_id(term, last.index + 1),
+            payload: Payload::Membership(group),
+        };
+        let vote = Vote::new(term, raft_id);
+        self.written(vec![Change::Vote(vote), Change::Put(entry.clone())])
+            .await?;
+        let mut view = self.shared.view();
+        view.vote = Some(vote);
+        view.append(&entry);
+        view.flushed(entry.log_id.index + 1);
+        Ok(())
     }
 
     /// Writes what waits and closes the file.

@@ -10,7 +10,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
 
-use redb::{Builder, Database, ReadableDatabase, StorageBackend, TableDefinition, WriteTransaction};
+use redb::{
+    Builder, Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, WriteTransaction,
+};
 
 use super::check;
 use crate::raft::error::OpenError;
@@ -46,6 +48,8 @@ pub(crate) enum Change {
     TruncateAfter(Option<u64>),
     /// Drops everything up to and with that position.
     Purge(LogId),
+    /// Seals these entries, and what is no entry, with the key that is current.
+    Reseal(Range<u64>),
 }
 
 /// Why a batch was not written, or a range not read.
@@ -57,6 +61,8 @@ pub(crate) enum TableError {
     Seal { index: u64, source: SealError },
     #[error("entry {index}: {source}")]
     Record { index: u64, source: RecordError },
+    #[error("{key}: {source}")]
+    Meta { key: &'static str, source: SealError },
     #[error("the log file is closed")]
     Closed,
 }
@@ -242,10 +248,36 @@ impl Table {
                 let from = last.map_or(0, |index| index + 1);
                 tx.open_table(ENTRIES)?.retain_in(from.., |_, _| false)?;
             }
+            Change::Reseal(range) => self.reseal(tx, range.clone())?,
             Change::Purge(upto) => {
                 tx.open_table(ENTRIES)?.retain_in(..=upto.index, |_, _| false)?;
                 self.put_meta(tx, KEY_PURGED, &encode_log_id(upto))?;
             }
+        }
+        Ok(())
+    }
+
+    fn reseal(&self, tx: &WriteTransaction, range: Range<u64>) -> Result<(), TableError> {
+        let mut entries = Vec::new();
+        for item in tx.open_table(ENTRIES)?.range(range)? {
+            let (index, sealed) = item?;
+            entries.push(open_entry(&self.sealer, index.value(), sealed.value())?);
+        }
+        for entry in entries {
+            self.put(tx, &Change::Put(entry))?;
+        }
+        for key in [KEY_RAFT_ID, KEY_VOTE, KEY_COMMITTED, KEY_PURGED] {
+            let sealed = tx
+                .open_table(META)?
+                .get(key)?
+                .map(|sealed| sealed.value().to_vec());
+            let Some(sealed) = sealed else { continue };
+            let plain = self.sealer.open_record(&meta_context(key), &sealed);
+            self.put_meta(
+                tx,
+                key,
+                &plain.map_err(|source| TableError::Meta { key, source })?,
+            )?;
         }
         Ok(())
     }

@@ -1,0 +1,203 @@
+//! The file with the keys of this manager's disk: mode 0600, and under autolock sealed with the unlock key.
+//!
+//! All that an unlock key opens lies in this one file, so that a crash leaves it all under the old key or under the new.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use shoal_proto::cluster::Autolock;
+use shoal_proto::unlock_key::UnlockKey;
+use zeroize::{Zeroize, Zeroizing};
+
+use super::file::{open_private, sync_dir_of};
+use super::seal::{KEY_LEN, Key, SealError, Sealer};
+
+const MAGIC: &[u8; 8] = b"SHOALKEY";
+/// Formats: one bare key, as the first builds wrote it; the content; the content, sealed.
+const BARE: u8 = 1;
+const OPEN: u8 = 2;
+const LOCKED: u8 = 3;
+const CONTEXT: &[u8] = b"key ring";
+
+/// The key file, opened.
+pub struct Keyring {
+    path: PathBuf,
+    unlock: Option<UnlockKey>,
+    content: Content,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Content {
+    /// Of the cluster's autolock.
+    generation: u64,
+    key: Key,
+    /// The key before, until nothing on the disk needs it.
+    retiring: Option<Key>,
+    deposit: Vec<u8>,
+}
+
+impl Content {
+    const fn of(key: Key) -> Self {
+        Content {
+            generation: 0,
+            key,
+            retiring: None,
+            deposit: Vec::new(),
+        }
+    }
+}
+
+impl Drop for Content {
+    fn drop(&mut self) {
+        self.key.zeroize();
+        self.retiring.zeroize();
+        self.deposit.zeroize();
+    }
+}
+
+impl Keyring {
+    /// Whether the room in `dir` needs an unlock key.
+    pub fn is_locked(dir: &Path) -> bool {
+        matches!(read(&path_in(dir), None), Err(SealError::Locked))
+    }
+
+    /// Reads the key file of the room in `dir`, or makes it when there is none.
+    ///
+    /// # Errors
+    /// When it cannot be read, others may read it, or it is locked with another key.
+    pub fn open(dir: &Path, unlock: Option<UnlockKey>) -> Result<Self, SealError> {
+        let path = path_in(dir);
+        let content = match read(&path, unlock.as_ref()) {
+            Err(SealError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                let content = Content::of(rand::random());
+                write(&path, &content, unlock.as_ref())?;
+                content
+            }
+            other => other?,
+        };
+        Ok(Keyring {
+            path,
+            unlock,
+            content,
+        })
+    }
+
+    /// What was locked away with the keys; empty while there is no lock.
+    pub fn deposit(&self) -> &[u8] {
+        &self.content.deposit
+    }
+
+    /// How the file is locked.
+    pub(super) fn autolock(&self) -> Autolock {
+        Autolock {
+            generation: self.content.generation,
+            key: self.unlock.clone(),
+        }
+    }
+
+    /// Opens what any of its keys sealed.
+    pub(super) fn sealer(&self) -> Sealer {
+        let Some(retiring) = &self.content.retiring else {
+            return Sealer::new(&self.content.key);
+        };
+        let sealer = Sealer::new(retiring);
+        sealer.turn_to(&self.content.key);
+        sealer
+    }
+
+    /// Whether records may still need the key before.
+    pub(super) const fn is_rotating(&self) -> bool {
+        self.content.retiring.is_some()
+    }
+
+    /// Takes another lock and a new key, with which `sealer` seals once it is durable. No rotation may be under way.
+    pub(super) fn rotate(
+        &mut self,
+        lock: &Autolock,
+        deposit: &[u8],
+        sealer: &Sealer,
+    ) -> Result<(), SealError> {
+        let next = Content {
+            generation: lock.generation,
+            key: rand::random(),
+            retiring: Some(self.content.key),
+            deposit: lock.key.as_ref().map(|_| deposit.to_vec()).unwrap_or_default(),
+        };
+        write(&self.path, &next, lock.key.as_ref())?;
+        sealer.turn_to(&next.key);
+        (self.content, self.unlock) = (next, lock.key.clone());
+        Ok(())
+    }
+
+    /// Forgets the key before.
+    pub(super) fn retire(&mut self) -> Result<(), SealError> {
+        let mut next = self.content.clone();
+        next.retiring = None;
+        write(&self.path, &next, self.unlock.as_ref())?;
+        self.content = next;
+        Ok(())
+    }
+}
+
+fn path_in(dir: &Path) -> PathBuf {
+    dir.join("key")
+}
+
+fn read(path: &Path, unlock: Option<&UnlockKey>) -> Result<Content, SealError> {
+    let bad = |reason: &str| SealError::BadKey {
+        path: path.to_path_buf(),
+        reason: reason.to_owned(),
+    };
+    let mut file = fs::File::open(path).map_err(at(path))?;
+    let mode = file.metadata().map_err(at(path))?.permissions().mode() & 0o777;
+    if mode & 0o077 != 0 {
+        return Err(bad(&format!(
+            "mode {mode:04o} lets others read it, it must be 0600"
+        )));
+    }
+    let mut bytes = Zeroizing::new(Vec::new());
+    file.read_to_end(&mut bytes).map_err(at(path))?;
+    let decode = |plain: &[u8]| rmp_serde::from_slice(plain).map_err(|_| bad("its keys cannot be read"));
+    match bytes.strip_prefix(MAGIC.as_slice()).and_then(<[u8]>::split_first) {
+        Some((&BARE, key)) => {
+            let key = Key::try_from(key).map_err(|_| bad(&format!("its key has not {KEY_LEN} bytes")))?;
+            Ok(Content::of(key))
+        }
+        Some((&OPEN, plain)) => decode(plain),
+        Some((&LOCKED, sealed)) => {
+            let plain = unlock.and_then(|key| Sealer::new(&key.0).open_record(CONTEXT, sealed).ok());
+            decode(&Zeroizing::new(plain.ok_or(SealError::Locked)?))
+        }
+        Some((&found, _)) if found > LOCKED => Err(SealError::Newer { found, known: LOCKED }),
+        _ => Err(bad("it does not start like a key file")),
+    }
+}
+
+fn write(path: &Path, content: &Content, unlock: Option<&UnlockKey>) -> Result<(), SealError> {
+    let plain = Zeroizing::new(rmp_serde::to_vec(content).expect("numbers and bytes can be encoded"));
+    let (format, body) = match unlock {
+        Some(key) => (LOCKED, Zeroizing::new(Sealer::new(&key.0).seal(CONTEXT, &plain))),
+        None => (OPEN, plain),
+    };
+    let beside = path.with_extension("new");
+    let written = open_private(&beside).and_then(|mut file| {
+        file.set_len(0)?;
+        file.write_all(MAGIC)?;
+        file.write_all(&[format])?;
+        file.write_all(&body)?;
+        file.sync_all()?;
+        fs::rename(&beside, path)?;
+        sync_dir_of(path)
+    });
+    written.map_err(at(path))
+}
+
+fn at(path: &Path) -> impl FnOnce(io::Error) -> SealError {
+    |source| SealError::Io {
+        path: path.to_path_buf(),
+        source,
+    }
+}

@@ -1,0 +1,110 @@
+//! A change of keys loses nothing, and leaves nothing that the old ones open.
+
+use std::fs;
+
+use shoal_proto::cluster::Autolock;
+use shoal_proto::unlock_key::UnlockKey;
+
+use crate::raft::bed_test::Group;
+use crate::raft::{Keyring, OpenError, SealError};
+
+fn lock(generation: u8) -> Autolock {
+    Autolock {
+        generation: generation.into(),
+        key: Some(UnlockKey([generation; 32])),
+    }
+}
+
+/// One manager with snapshots, and more entries behind them than are sealed anew at once.
+async fn with_history() -> Group {
+    let group = Group::of(1, |config| {
+        (config.snapshot.entries, config.snapshot.kept) = (20, 40)
+    })
+    .await;
+    for n in 0..70 {
+        group.write(&format!("entry {n}")).await;
+    }
+    group
+}
+
+async fn restart(group: &mut Group, unlock: Option<UnlockKey>) -> Result<usize, OpenError> {
+    group.stop().await;
+    group.hosts[0].config.unlock = unlock;
+    group.hosts[0].start().await?;
+    Ok(group.agreed().await.len())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_rotations_beside_writes_and_snapshots_lose_nothing() {
+    let mut group = with_history().await;
+    let rotating = async {
+        for generation in 1..=12 {
+            group.hosts[0]
+                .raft()
+                .rekey(&lock(generation), b"deposit")
+                .await
+                .unwrap();
+        }
+    };
+    let writing = async {
+        for n in 0..80 {
+            group.write(&format!("meanwhile {n}")).await;
+        }
+    };
+    tokio::join!(rotating, writing);
+    let written = group.agreed().await.len();
+    for wrong in [None, lock(11).key] {
+        let refused = restart(&mut group, wrong).await.unwrap_err();
+        assert!(matches!(refused, OpenError::Seal(SealError::Locked)), "{refused}");
+    }
+    assert_eq!(restart(&mut group, lock(12).key).await.unwrap(), written);
+    let keyring = Keyring::open(&group.hosts[0].config.dir, lock(12).key).unwrap();
+    assert_eq!(
+        (keyring.deposit(), keyring.is_rotating()),
+        (b"deposit".as_slice(), false)
+    );
+    group.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rotation_that_was_cut_off_is_finished_and_the_old_key_opens_nothing() {
+    let mut group = with_history().await;
+    let path = group.hosts[0].config.dir.join("key");
+    let old_file = fs::read(&path).unwrap();
+    let inner = group.hosts[0].raft().inner.clone();
+    inner
+        .keyring
+        .lock()
+        .await
+        .rotate(&lock(1), b"", inner.log.sealer())
+        .unwrap();
+    group.write("under the new key").await;
+    assert_eq!(restart(&mut group, lock(1).key).await.unwrap(), 71);
+    group.hosts[0].raft().rekey(&lock(1), b"").await.unwrap();
+    assert!(!group.hosts[0].raft().inner.keyring.lock().await.is_rotating());
+    assert_eq!(restart(&mut group, lock(1).key).await.unwrap(), 71);
+    fs::write(&path, old_file).unwrap();
+    let refused = restart(&mut group, None).await.unwrap_err();
+    assert!(refused.to_string().contains("another key"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_older_word_from_the_log_does_not_take_the_lock_away_and_a_newer_one_does() {
+    let mut group = Group::of(1, |_| {}).await;
+    let host = &group.hosts[0];
+    host.raft().rekey(&lock(2), b"").await.unwrap();
+    for (generation, locked) in [(1, true), (3, false)] {
+        host.raft()
+            .rekey(
+                &Autolock {
+                    generation,
+                    key: None,
+                },
+                b"",
+            )
+            .await
+            .unwrap();
+        assert_eq!(Keyring::is_locked(&host.config.dir), locked);
+    }
+    group.stop().await;
+}
