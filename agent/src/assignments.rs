@@ -152,6 +152,8 @@ impl Assignments {
         }
         if update.extent == Extent::Complete {
             // What a complete set does not list is not removed: it becomes unknown, and a manager is asked about it.
+            // Also again about what was to stay: an operator may have given it up since.
+            self.kept.clear();
             self.tasks.clear();
             self.carried.clear();
         }

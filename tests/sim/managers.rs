@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use shoal_core::invariants::{self, Transition};
 use shoal_core::state::{Applied, Event as Changed, Group, Object, Proposal, State};
-use shoal_proto::cluster::Cluster;
+use shoal_proto::cluster::{Cluster, Recovery};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::SessionId;
 use shoal_proto::object::Cause;
@@ -288,6 +288,8 @@ impl World {
             (manager.state, manager.saved) = (saved.clone(), saved.clone());
         }
         let mut cluster = Cluster::clone(saved.cluster().expect("a cluster"));
+        let (since, until) = (saved.newest_time(), self.clock());
+        cluster.recovery = Some(Recovery::Gap { since, until });
         (self.log.front, self.log.saved) = (saved.clone(), saved);
         cluster.incarnation += 1;
         let mut group = Group::new();

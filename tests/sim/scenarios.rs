@@ -126,6 +126,9 @@ fn a_cluster_that_is_restored_from_before_a_service_stops_nothing_of_it() {
         assert_eq!(running.len(), 6, "seed {seed}");
         world.restore(saved);
         world.run_for(120_000);
+        // In their next sessions the agents ask again.
+        (0..3).for_each(|manager| world.manager_down(manager));
+        world.run_for(120_000);
         assert_eq!(world.all_running(), running, "seed {seed}");
     }
 }

@@ -1,3 +1,4 @@
+use shoal_proto::cluster::{Cluster, Recovery};
 use shoal_proto::task::TaskState;
 use shoal_proto::time::Timestamp;
 
@@ -72,4 +73,27 @@ fn under_another_incarnation_nothing_is_removed_unasked() {
         judge(&fixture.state, node, before_restore, &[unknown]),
         [(unknown, Verdict::Keep)]
     );
+}
+
+#[test]
+fn what_the_lost_managers_made_stays_in_every_session_until_it_is_purged() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let (stray, since, until) = (fixture.ids.task(fixture.now), fixture.now, fixture.now);
+    for (recovery, verdict) in [
+        (Recovery::Gap { since, until }, Verdict::Keep),
+        (Recovery::Purged, Verdict::Remove),
+    ] {
+        let mut group = Group::new();
+        group.put(Cluster {
+            incarnation: 2,
+            recovery: Some(recovery),
+            ..Cluster::clone(fixture.state.cluster().unwrap())
+        });
+        fixture.groups(vec![group]);
+        for (incarnation, index) in [(1, 1_000), (2, 0)] {
+            let judged = judge(&fixture.state, node, Obeyed { incarnation, index }, &[stray]);
+            assert_eq!(judged, [(stray, verdict)], "{recovery:?} {incarnation}");
+        }
+    }
 }
