@@ -22,6 +22,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "IssueCertificateRequest",
             "JoinRequest",
             "CommandSpec",
+            "UnlockKey",
+            "UnlockRequest",
         ];
         tonic_prost_build::configure()
             .btree_map(".")

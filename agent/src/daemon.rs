@@ -12,7 +12,7 @@ use shoal_daemon::home::{Home, HomeError, Member};
 use shoal_daemon::kind::Kind;
 use shoal_daemon::local::{LocalService, Orders};
 use shoal_daemon::order::{
-    Answer, Before, DaemonState, JoinOrder, LeaveOrder, Order, Outcome, Phase, answer_with,
+    Answer, Before, DaemonState, JoinOrder, LeaveOrder, Order, Outcome, Phase, answer_with, refuse,
 };
 use shoal_daemon::program::{Exit, Fatal, notify_ready};
 use shoal_daemon::socket::Socket;
@@ -20,7 +20,6 @@ use shoal_proto::identity::{LiveCredentials, Membership};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 use tonic::transport::Server;
 
 use crate::agent::{Agent, AgentHandle, Parts, Word};
@@ -125,7 +124,8 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
     let socket = Socket::bind(path).map_err(DataDirError::at(path))?;
     let orders = take_orders(&socket, watched.clone());
     health::serve(Kind::Agent, args.health, watched, stop.clone()).await?;
-    let home = Home::new(Kind::Agent, &args.host);
+    let mut home = Home::new(Kind::Agent, &args.host);
+    home.sibling_socket = Some(args.manager_socket.clone());
     notify_ready();
     let mut daemon = Daemon {
         args,
@@ -216,7 +216,7 @@ impl Daemon {
                 () = self.stop.cancelled() => return None,
             };
             match order {
-                Order::Init(_, answer) => refuse_to_found(answer),
+                Order::Init(..) | Order::Unlock(..) | Order::Recover(..) => order.refuse(FOR_MANAGERS),
                 Order::Leave(_, answer) => refuse(answer, "this host belongs to no cluster"),
                 Order::Join(order, answer) => {
                     if let Some(member) = self.join(order, answer).await {
@@ -362,6 +362,7 @@ impl Daemon {
             managers,
             contents,
             manager_socket: self.args.manager_socket.clone(),
+            renew: Arc::default(),
             shown,
         };
         let session = tokio::spawn(session::run(link, stopped));
@@ -391,7 +392,7 @@ impl Daemon {
                     }
                 }
                 Some(order) = self.orders.recv() => match order {
-                    Order::Init(_, answer) => refuse_to_found(answer),
+                    Order::Init(..) | Order::Unlock(..) | Order::Recover(..) => order.refuse(FOR_MANAGERS),
                     Order::Leave(how, answer) => return End::Left(how, answer),
                     Order::Join(order, answer) => match identity::join(&self.home, &order).await {
                         Ok(Joining::GiveUpFirst) => return End::Rejoin(order, answer),
@@ -490,11 +491,4 @@ impl Running {
     }
 }
 
-fn refuse<T>(answer: Answer<T>, words: &str) {
-    answer_with(answer, Err(Status::failed_precondition(words)));
-}
-
-fn refuse_to_found(answer: Answer<Outcome>) {
-    let words = "an agent founds no cluster: `shoal-manager init` does";
-    answer_with(answer, Err(Status::unimplemented(words)));
-}
+const FOR_MANAGERS: &str = "an agent founds, unlocks and recovers no cluster: `shoal-manager` does";

@@ -48,8 +48,8 @@ pub enum Joining {
 pub async fn join(home: &Home, order: &JoinOrder) -> Result<Joining, IdentityError> {
     let folder = &home.folder;
     if let Some(here) = folder.membership(home.machine).map_err(HomeError::from)? {
-        let root = folder.root().map_err(HomeError::from)?;
-        let same = root.is_some_and(|root| root.digest() == order.token.root());
+        let roots = folder.roots().map_err(HomeError::from)?;
+        let same = roots.is_some_and(|roots| roots.contains(order.token.root()));
         let own = folder.credentials(Role::Worker).map_err(HomeError::from)?;
         if same && own.is_some() {
             return Ok(Joining::Already);

@@ -60,6 +60,8 @@ pub struct Link {
     pub contents: Contents,
     /// Socket of the host's manager, where one may wait for a promotion.
     pub manager_socket: std::path::PathBuf,
+    /// The leader's word that the certificate is to be renewed now.
+    pub renew: Arc<tokio::sync::Notify>,
     /// What to show of the session.
     pub shown: watch::Sender<Shown>,
 }

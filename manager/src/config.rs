@@ -28,6 +28,10 @@ pub enum Command {
     Join(JoinArgs),
     /// End this host's part in managing its cluster
     Leave(LeaveArgs),
+    /// Start a manager that autolock keeps waiting; the key is asked for, or read from standard input
+    Unlock(SocketArgs),
+    /// Go on alone after the majority of managers is lost for good; without --force, say what would happen
+    Recover(RecoverArgs),
     /// Say what the daemon on this host is and waits for
     Status(SocketArgs),
 }
@@ -157,6 +161,17 @@ pub struct JoinArgs {
 #[derive(Debug, Args)]
 pub struct LeaveArgs {
     /// Leave even though the other managers cannot be told
+    #[arg(long)]
+    pub force: bool,
+    /// The daemon's own socket
+    #[command(flatten)]
+    pub socket: SocketArgs,
+}
+
+/// Going on alone.
+#[derive(Debug, Args)]
+pub struct RecoverArgs {
+    /// Demote all other managers, and give up what only they knew
     #[arg(long)]
     pub force: bool,
     /// The daemon's own socket

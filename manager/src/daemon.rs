@@ -12,23 +12,29 @@ use shoal_daemon::home::{Home, HomeError, Member};
 use shoal_daemon::kind::Kind;
 use shoal_daemon::local::{LocalService, Orders};
 use shoal_daemon::order::{
-    Answer, Before, DaemonState, FormerMembership, InitOrder, JoinOrder, Order, Outcome, Phase, answer_with,
+    Answer, Before, DaemonState, FormerMembership, InitOrder, JoinOrder, LeaveOrder, Order, Outcome, Phase,
+    answer_with, refuse,
 };
 use shoal_daemon::program::{Exit, Fatal, notify_ready};
 use shoal_daemon::socket::Socket;
 use shoal_proto::identity::{
     CallTableLayer, Credentials, Identity, Members, Membership, Standing, with_port,
 };
+use shoal_proto::unlock_key::UnlockKey;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Server;
 
 use crate::addresses::{AddressError, advertised};
+use crate::autolock;
 use crate::config::RunArgs;
 use crate::identity::{Founded, IdentityError};
 use crate::manager::{Manager, ManagerConfig, StartError};
 use crate::member::{self, Ended};
+use crate::raft::{Keyring, SealError};
+
+const LOCKED: &str = "this manager is locked: run `shoal-manager unlock`";
 
 /// The daemon cannot go on.
 #[derive(Debug, thiserror::Error)]
@@ -39,6 +45,9 @@ pub enum DaemonError {
     /// The identity on disk cannot be used.
     #[error(transparent)]
     Identity(#[from] HomeError),
+    /// The locked keys cannot be had.
+    #[error(transparent)]
+    Locked(#[from] SealError),
     /// The membership does not start.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -86,7 +95,12 @@ pub(crate) enum Begin {
         pending: Pending,
     },
     /// A member that was here before.
-    Resume(Box<Member>),
+    Resume {
+        member: Box<Member>,
+        unlock: Option<UnlockKey>,
+        /// Whoever waits until its log is open.
+        answer: Option<Answer<()>>,
+    },
 }
 
 /// A join whose answer waits.
@@ -131,7 +145,15 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
 
 impl Daemon {
     async fn live(&self, orders: &mut Orders) -> Result<Exit, DaemonError> {
-        let mut next = self.resume()?;
+        let mut next = if self.is_locked() {
+            None
+        } else {
+            self.load(None)?.map(|member| Begin::Resume {
+                member,
+                unlock: None,
+                answer: None,
+            })
+        };
         loop {
             let begin = match next.take() {
                 Some(begin) => begin,
@@ -154,23 +176,76 @@ impl Daemon {
                     self.wipe()?;
                     next = self.joined(order, answer).await;
                 }
+                Ended::Recover(raft, answer) => next = self.resumed(raft.autolock().await.key, answer),
                 Ended::NotFounded => wipe_dir(&self.args.state_dir())?,
                 Ended::NotJoined => self.wipe()?,
             }
         }
     }
 
-    fn resume(&self) -> Result<Option<Begin>, DaemonError> {
-        let found = self.home.load()?;
-        Ok(found.map(|member| Begin::Resume(Box::new(member))))
+    fn is_locked(&self) -> bool {
+        Keyring::is_locked(&self.args.state_dir())
     }
 
-    /// Serves the local socket until an order is carried out as far as an identity. None: told to stop.
-    async fn wait(&self, orders: &mut Orders) -> Option<Begin> {
+    fn load(&self, unlock: Option<&UnlockKey>) -> Result<Option<Box<Member>>, DaemonError> {
+        let key = unlock.map(|unlock| autolock::private_key(&self.args.state_dir(), unlock));
+        Ok(self.home.load_with(key.transpose()?)?.map(Box::new))
+    }
+
+    fn resumed(&self, unlock: Option<UnlockKey>, answer: Answer<()>) -> Option<Begin> {
+        match self.load(unlock.as_ref()) {
+            Ok(Some(member)) => {
+                return Some(Begin::Resume {
+                    member,
+                    unlock,
+                    answer: Some(answer),
+                });
+            }
+            Ok(None) => refuse(
+                answer,
+                "this host has no identity: `shoal-manager leave --force` clears away its log",
+            ),
+            Err(error) => refuse(answer, &error.to_string()),
+        }
+        None
+    }
+
+    fn show_waiting(&self) {
+        if self.is_locked() {
+            tracing::warn!("{LOCKED}");
+            self.state.send_replace(DaemonState {
+                phase: Phase::Locked,
+                message: LOCKED.to_owned(),
+                ..waiting()
+            });
+            return;
+        }
         self.state.send_replace(waiting());
         tracing::info!(
             "no identity here: waiting for `shoal-manager init` or `shoal-manager join ADDR --token T`"
         );
+    }
+
+    /// An order to a daemon that waits. A locked one gives up its state only when it is told to in so many words.
+    async fn carry_out(&self, order: Order) -> Option<Begin> {
+        match (order, self.is_locked()) {
+            (Order::Init(order, answer), false) => return self.founded(order, answer).await,
+            (Order::Join(order, answer), false) => return self.joined(order, answer).await,
+            (order, false) => order.refuse("this manager belongs to no cluster"),
+            (Order::Unlock(key, answer), true) => return self.resumed(Some(key), answer),
+            (Order::Leave(LeaveOrder::Forced, answer), true) => {
+                let wiped = self.wipe().map_err(|error| internal(&error));
+                self.show_waiting();
+                answer_with(answer, wiped.map(|()| Vec::new()));
+            }
+            (order, true) => order.refuse(LOCKED),
+        }
+        None
+    }
+
+    /// Serves the local socket until an order is carried out as far as an identity. None: told to stop.
+    async fn wait(&self, orders: &mut Orders) -> Option<Begin> {
+        self.show_waiting();
         let closing = CancellationToken::new();
         let incoming = self
             .socket
@@ -189,17 +264,7 @@ impl Daemon {
                 order = orders.recv() => order.expect("the service that takes orders lives as long as the daemon"),
                 () = self.stop.cancelled() => break None,
             };
-            let begin = match order {
-                Order::Init(order, answer) => self.founded(order, answer).await,
-                Order::Join(order, answer) => self.joined(order, answer).await,
-                Order::Leave(_, answer) => {
-                    answer_with(
-                        answer,
-                        Err(Status::failed_precondition("this manager belongs to no cluster")),
-                    );
-                    None
-                }
-            };
+            let begin = self.carry_out(order).await;
             if begin.is_some() {
                 break begin;
             }
@@ -297,8 +362,8 @@ impl Daemon {
         else {
             return Ok(());
         };
-        let root = folder.root().map_err(|error| internal(&error))?;
-        if root.is_some_and(|root| root.digest() == order.token.root()) {
+        let roots = folder.roots().map_err(|error| internal(&error))?;
+        if roots.is_some_and(|roots| roots.contains(order.token.root())) {
             return Ok(());
         }
         // Also with --reset: the agent runs tasks of that cluster, and only it can end them.
@@ -320,17 +385,19 @@ impl Daemon {
         Ok(wipe_dir(&self.args.state_dir())?)
     }
 
-    pub(crate) fn manager_config(&self) -> ManagerConfig {
-        ManagerConfig {
+    pub(crate) async fn start(
+        &self,
+        credentials: Credentials,
+        unlock: Option<UnlockKey>,
+    ) -> Result<Manager, StartError> {
+        let config = ManagerConfig {
             listen: self.args.listen,
             state_dir: self.args.state_dir(),
             home: self.home.clone(),
             socket: self.socket.clone(),
-        }
-    }
-
-    pub(crate) async fn start(&self, credentials: Credentials) -> Result<Manager, StartError> {
-        Manager::start(self.manager_config(), credentials, self.service.clone()).await
+            unlock,
+        };
+        Manager::start(config, credentials, self.service.clone()).await
     }
 
     pub(crate) fn show(&self, phase: Phase, membership: Membership, message: &str) {

@@ -68,6 +68,7 @@ impl House {
             state_dir: place.path().join("manager"),
             home: home.clone(),
             socket: Socket::bind(&place.path().join("manager.sock")).unwrap(),
+            unlock: None,
         };
         let (state, watched) = watch::channel(DaemonState {
             phase: Phase::Running,
@@ -232,7 +233,12 @@ impl House {
 
 pub(crate) fn copy(credentials: &Credentials) -> Credentials {
     let key = PrivateKey::from_der(&credentials.key().to_der()).unwrap();
-    Credentials::new(credentials.root().clone(), credentials.certificate().clone(), key).unwrap()
+    Credentials::new(
+        credentials.roots().clone(),
+        credentials.certificate().clone(),
+        key,
+    )
+    .unwrap()
 }
 
 pub(crate) fn words(error: JoinError) -> String {

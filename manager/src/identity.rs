@@ -8,7 +8,7 @@ use std::time::Duration;
 use shoal_core::allocator::subnet::{self, SubnetError};
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Group, LEVEL};
-use shoal_daemon::home::Home;
+use shoal_daemon::home::{Home, HomeError};
 use shoal_daemon::order::InitOrder;
 use shoal_proto::cluster::Cluster;
 use shoal_proto::digest::Digest;
@@ -97,7 +97,7 @@ impl Founded {
     pub fn copy_credentials(&self) -> Result<Credentials, IdentityError> {
         let key = PrivateKey::from_der(&self.credentials.key().to_der())?;
         let (root, certificate) = (
-            self.credentials.root().clone(),
+            self.credentials.roots().clone(),
             self.credentials.certificate().clone(),
         );
         Ok(Credentials::new(root, certificate, key)?)
@@ -133,8 +133,8 @@ fn first_node(home: &Home, id: NodeId, order: &InitOrder, key: Digest) -> Node {
             role: NodeRole::Manager,
             labels: order.labels.clone(),
             keys: NodeKeys {
-                agent: None,
                 manager: Some(key),
+                ..NodeKeys::default()
             },
             ..NodePlan::default()
         },
@@ -151,17 +151,19 @@ fn first_node(home: &Home, id: NodeId, order: &InitOrder, key: Digest) -> Node {
 pub trait Renewer: Send + Sync + 'static {
     /// A fresh certificate for `current`'s key.
     async fn renew(&self, current: &Credentials) -> Result<Credentials, JoinError>;
+
+    /// Whether the cluster waits for a renewal, because its roots are others than this manager has confirmed.
+    fn roots_changed(&self) -> bool;
 }
 
 /// The first wait after a renewal failed; doubled up to the longest.
 const RETRY_FIRST: Duration = Duration::from_secs(5);
 const RETRY_LONGEST: Duration = Duration::from_secs(3_600);
-/// Expired, the certificate is worth trying for more often.
-const RETRY_EXPIRED: Duration = Duration::from_secs(5);
-/// However far away the renewal is, the clock is looked at again after this: hosts sleep, and clocks jump.
-const LOOK_AGAIN: Duration = Duration::from_secs(600);
+/// Between two looks at the clock and the roots.
+const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-/// Renews at half life, until `stop`. A failure is retried with growing waits; the old certificate stays in use.
+/// Renews at half life and when the roots change, until `stop`. A failure is retried, with growing waits while nothing
+/// presses; the old certificate stays in use.
 pub async fn keep_fresh(
     home: Home,
     live: LiveCredentials,
@@ -171,33 +173,38 @@ pub async fn keep_fresh(
     let mut retry = RETRY_FIRST;
     loop {
         let current = live.load();
-        let (now, due) = (system_now(), current.certificate().renew_at());
-        if now < due {
-            let wait = LOOK_AGAIN.min(Duration::from_millis(due.ms_since(now)));
-            if sleep_or_stop(wait, &stop).await {
-                return;
+        let now = system_now();
+        let presses = now > current.certificate().not_after() || renewer.roots_changed();
+        let mut wait = LOOK_AGAIN;
+        if presses || now >= current.certificate().renew_at() {
+            match renew(&home, &current, &*renewer).await {
+                Ok(next) => {
+                    live.swap(next);
+                    retry = RETRY_FIRST;
+                    tracing::info!("certificate renewed");
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "the certificate was not renewed, trying again");
+                    wait = if presses { RETRY_FIRST } else { retry };
+                    retry = (retry * 2).min(RETRY_LONGEST);
+                }
             }
-            continue;
         }
-        match renewer.renew(&current).await {
-            Ok(next) => {
-                if let Err(error) = home.folder.write_credentials(&next) {
-                    tracing::error!(%error, "the renewed certificate is in use but could not be written");
-                }
-                live.swap(next);
-                retry = RETRY_FIRST;
-                tracing::info!("certificate renewed");
-            }
-            Err(error) => {
-                tracing::warn!(%error, "the certificate was not renewed, trying again");
-                let expired = now > current.certificate().not_after();
-                if sleep_or_stop(if expired { RETRY_EXPIRED } else { retry }, &stop).await {
-                    return;
-                }
-                retry = (retry * 2).min(RETRY_LONGEST);
-            }
+        if sleep_or_stop(wait, &stop).await {
+            return;
         }
     }
+}
+
+/// Other roots are used only once they are written: the next renewal confirms them.
+async fn renew(home: &Home, current: &Credentials, renewer: &dyn Renewer) -> Result<Credentials, HomeError> {
+    let next = renewer.renew(current).await?;
+    match home.folder.write_certificate(&next) {
+        Err(error) if next.roots() != current.roots() => return Err(error.into()),
+        Err(error) => tracing::error!(%error, "the renewed certificate is in use but could not be written"),
+        Ok(()) => {}
+    }
+    Ok(next)
 }
 
 /// True when it is time to stop.

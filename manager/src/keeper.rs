@@ -15,6 +15,7 @@ use shoal_proto::time::Timestamp;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::control::stack_outcome::follow;
+use crate::ca::rotation;
 use crate::leader::LeaderHandle;
 use crate::machine::StateMachine;
 use crate::raft::{MembershipError, RaftHandle};
@@ -75,6 +76,7 @@ async fn look(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result
     }
     failed.extend(follow_stacks(leader, raft, state).await.err());
     failed.extend(take_down_stacks(leader, raft, state).await.err());
+    failed.extend(rotate_root(leader, raft, state).await.err());
     failed.extend(clear_away(leader, raft, state).await.err());
     if failed.is_empty() {
         return Ok(());
@@ -109,6 +111,15 @@ async fn look_at_node(
     group.guard(Guard::Unreferenced(ObjectKey::Node(node.id)));
     forget(&mut group, state, node, leader.now());
     propose(leader, raft, group, format!("node rm {}", node.name())).await
+}
+
+async fn rotate_root(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
+    let Some(next) = rotation::advance(state) else {
+        return Ok(());
+    };
+    let mut group = Group::new();
+    group.put(next);
+    propose(leader, raft, group, "cluster ca --rotate".to_owned()).await
 }
 
 /// Each deployment is driven to an outcome, whoever asked for it and went away.
@@ -171,14 +182,20 @@ async fn demote(leader: &LeaderHandle, raft: &RaftHandle, node: &Node, raft_id: 
         // The leadership was handed over, or the quorum would be lost: the next look tells.
         Err(error) => return Err(format!("node {} is not demoted: {error}", node.id)),
     }
+    let mut group = Group::new();
+    group.put(demoted(node));
+    propose(leader, raft, group, format!("node demote {}", node.name())).await
+}
+
+/// The node once its manager is out of the group: that one's key opens nothing any more.
+#[must_use]
+pub fn demoted(node: &Node) -> Node {
     let mut next = node.clone();
     next.plan.role = Role::Worker;
     next.plan.desired_role = Role::Worker;
     next.plan.manager = None;
     next.plan.keys.manager = None;
-    let mut group = Group::new();
-    group.put(next);
-    propose(leader, raft, group, format!("node demote {}", node.name())).await
+    next
 }
 
 /// Takes a node out of the state and remembers that it was removed.

@@ -2,6 +2,7 @@
 
 pub mod addresses;
 pub mod api;
+mod autolock;
 pub mod ca;
 pub mod clock;
 pub mod config;
@@ -18,6 +19,7 @@ pub mod overlay;
 pub mod peers;
 mod place;
 pub mod raft;
+mod recovery;
 mod watchman;
 
 #[cfg(test)]

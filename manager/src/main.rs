@@ -4,12 +4,13 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 use mimalloc::MiMalloc;
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use shoal_daemon::args::label_map;
 use shoal_daemon::kind::Kind;
 use shoal_daemon::local_client::{CallError, DaemonClient, InitWish, JoinWish};
-use shoal_daemon::order::LeaveOrder;
+use shoal_daemon::order::{LeaveOrder, Phase, RecoverOrder};
 use shoal_daemon::program::{exit_code, log_to_stderr, stopped_by_signal, warn};
-use shoal_manager::config::{Cli, Command, InitArgs, JoinArgs, LeaveArgs, RunArgs, SocketArgs};
+use shoal_manager::config::{Cli, Command, InitArgs, JoinArgs, LeaveArgs, RecoverArgs, RunArgs, SocketArgs};
 use shoal_manager::{daemon, overlay};
 
 /// A state is made of very many small objects, which are copied and let go with every change.
@@ -34,6 +35,8 @@ async fn carry_out(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Init(args) => init(args).await,
         Command::Join(args) => join(args).await,
         Command::Leave(args) => leave(args).await,
+        Command::Unlock(args) => unlock(&args).await,
+        Command::Recover(args) => recover(args).await,
         Command::Status(args) => status(&args).await,
     }
 }
@@ -122,6 +125,46 @@ async fn leave(args: LeaveArgs) -> anyhow::Result<ExitCode> {
     };
     daemon.leave(how).await?;
     println!("this host is a manager no more; the daemon waits for `init` or `join`");
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn unlock(args: &SocketArgs) -> anyhow::Result<ExitCode> {
+    let mut daemon = connect(args).await?;
+    if daemon.status().await?.state != Phase::Locked.as_str() {
+        println!("this manager is not locked");
+        return Ok(ExitCode::SUCCESS);
+    }
+    daemon.unlock(read_key()?).await?;
+    println!("this manager is unlocked");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// One line of standard input; a terminal asks for it and does not show it.
+fn read_key() -> std::io::Result<String> {
+    let (input, mut key) = (std::io::stdin(), String::new());
+    let Ok(usual) = tcgetattr(&input) else {
+        return input.read_line(&mut key).map(|_| key);
+    };
+    let mut silent = usual.clone();
+    silent.local_modes = (usual.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
+    tcsetattr(&input, OptionalActions::Now, &silent)?;
+    eprint!("Unlock key: ");
+    let read = input.read_line(&mut key);
+    tcsetattr(&input, OptionalActions::Now, &usual)?;
+    read.map(|_| key)
+}
+
+async fn recover(args: RecoverArgs) -> anyhow::Result<ExitCode> {
+    let how = if args.force {
+        RecoverOrder::Forced
+    } else {
+        RecoverOrder::Ask
+    };
+    connect(&args.socket).await?.recover(how).await?;
+    println!("recovered: this host is the only manager now");
+    println!(
+        "next: `shoal cluster status`; `shoal node rm --force` what is lost; `shoal node promote` others"
+    );
     Ok(ExitCode::SUCCESS)
 }
 

@@ -13,10 +13,12 @@ use shoal_core::state::Proposal;
 use shoal_daemon::home::{Home, HomeError};
 use shoal_daemon::local::LocalService;
 use shoal_daemon::socket::Socket;
+use shoal_proto::id::NodeId;
 use shoal_proto::identity::{
     AcceptLimits, CallTableLayer, Credentials, Identity, LiveCredentials, Members, Standing, accept,
 };
 use shoal_proto::object::Cause;
+use shoal_proto::unlock_key::UnlockKey;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -25,6 +27,7 @@ use tonic::transport::Server;
 
 use crate::api::ca::CaService;
 use crate::api::{Api, ApiConfig, ForwardLayer};
+use crate::autolock;
 use crate::ca::{StateMembers, standing};
 use crate::decider::Decider;
 use crate::identity::{Founded, keep_fresh};
@@ -34,6 +37,7 @@ use crate::machine::{Reply, StateMachine};
 use crate::observe;
 use crate::peers::Peers;
 use crate::raft::{self, OpenError, ProposeError, RaftConfig, RaftHandle};
+use crate::recovery;
 use crate::watchman::watchman;
 
 /// How long open calls may take to end when the manager stops.
@@ -56,6 +60,8 @@ pub struct ManagerConfig {
     pub home: Home,
     /// The daemon's own socket.
     pub socket: Socket,
+    /// Opens a log that is locked.
+    pub unlock: Option<UnlockKey>,
 }
 
 /// A manager cannot start.
@@ -78,6 +84,9 @@ pub enum StartError {
     /// The first entry, refused.
     #[error("the cluster could not be founded: {0}")]
     FirstEntry(String),
+    /// Going on alone.
+    #[error("the recovery did not come through, and is tried again at the next start: {0}")]
+    Recovery(#[source] std::io::Error),
     /// Making the identity.
     #[error(transparent)]
     Identity(#[from] crate::identity::IdentityError),
@@ -132,13 +141,12 @@ impl Manager {
         let live = LiveCredentials::new(credentials);
         let machine = Arc::new(StateMachine::new());
         let peers = Peers::new(live.clone(), machine.clone());
-        let raft = raft::start(
-            RaftConfig::new(&config.state_dir),
-            machine.clone(),
-            Arc::new(peers.clone()),
-        )
-        .await?;
-        let ca = CaService::new(raft.clone(), machine.clone(), peers.clone());
+        let mut log = RaftConfig::new(&config.state_dir);
+        log.unlock.clone_from(&config.unlock);
+        log.alone = recovery::ordered(&config.state_dir).map_err(StartError::Recovery)?;
+        let recovers = log.alone.is_some();
+        let raft = raft::start(log, machine.clone(), Arc::new(peers.clone())).await?;
+        let ca = CaService::new(identity, raft.clone(), machine.clone(), peers.clone());
         let mut manager = Self {
             identity,
             live,
@@ -148,8 +156,35 @@ impl Manager {
             config,
             tasks: Tasks::default(),
         };
+        if recovers {
+            manager.recover().await.map_err(StartError::Recovery)?;
+        }
         manager.open_doors(listener, local, peers);
         Ok(manager)
+    }
+
+    /// The group is this manager alone: tells the state so, once that holds all of the log.
+    async fn recover(&self) -> std::io::Result<()> {
+        let mut leadership = self.raft.leadership();
+        let leads = leadership.wait_for(raft::Leadership::may_decide).await.map(drop);
+        leads.map_err(std::io::Error::other)?;
+        let group = recovery::first_group(&self.machine.state(), self.node(), crate::clock::system_now());
+        let cause = Cause {
+            action: "recover".to_owned(),
+            ..Cause::default()
+        };
+        self.ca
+            .propose(&cause, group)
+            .await
+            .map_err(std::io::Error::other)?;
+        tracing::warn!("recovered: this is the only manager now");
+        recovery::done(&self.config.state_dir)
+    }
+
+    fn node(&self) -> NodeId {
+        self.identity
+            .node()
+            .expect("a manager's certificate names its node")
     }
 
     fn open_doors(&mut self, listener: TcpListener, local: LocalService, peers: Peers) {
@@ -185,6 +220,13 @@ impl Manager {
             self.live.clone(),
             stop.clone(),
         ));
+        self.spawn(autolock::run(
+            home.clone(),
+            self.live.clone(),
+            self.raft.clone(),
+            self.machine.clone(),
+            stop.clone(),
+        ));
         self.spawn(keep_fresh(
             home,
             self.live.clone(),
@@ -200,10 +242,7 @@ impl Manager {
         let leader = LeaderHandle::new(machine.clone());
         let config = ApiConfig {
             cluster: self.identity.cluster,
-            node: self
-                .identity
-                .node()
-                .expect("a manager's certificate names its node"),
+            node: self.node(),
             machine: machine.clone(),
             raft: raft.clone(),
             leader: leader.clone(),

@@ -1,16 +1,19 @@
 use std::time::Duration;
 
 use shoal_daemon::home::Member;
+use shoal_proto::cluster::RootRotation;
 use shoal_proto::identity::{
     Applicant, Credentials, DialError, Expect, Folder, JoinError, JoinToken, LiveCredentials, PrivateKey,
-    Role, Standing, Subject, VerifyError, dial, is_expired, is_removed, join, renew,
+    Role, Roots, Standing, Subject, VerifyError, dial, is_expired, is_removed, join, renew,
 };
 use shoal_proto::wire;
 use shoal_proto::wire::ca_client::CaClient;
 
-use crate::ca::{Authority, PublicKey, one_use_token, standing};
+use crate::ca::{Authority, PublicKey, one_use_token, rotation, standing};
 use crate::clock::system_now;
 use crate::identity::Renewer as _;
+use crate::raft::bed_test::eventually;
+use crate::recovery;
 use crate::testing::{House, copy, words};
 
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -109,8 +112,9 @@ async fn an_expired_certificate_with_another_key_is_not_renewed() {
         .authority()
         .sign(&public, &worker.identity(), long_ago, DAY_MS)
         .unwrap();
-    let stolen = Credentials::new(worker.root().clone(), old, key).unwrap();
+    let stolen = Credentials::new(worker.roots().clone(), old, key).unwrap();
     let request = wire::RenewCertificateRequest {
+        roots: Vec::new(),
         csr: stolen.key().request().unwrap(),
         clock_ms: system_now().as_ms(),
     };
@@ -289,7 +293,7 @@ fn expired(authority: &Authority, current: &Credentials) -> Credentials {
         .sign(&public, &current.identity(), long_ago, DAY_MS)
         .unwrap();
     let key = PrivateKey::from_der(&current.key().to_der()).unwrap();
-    Credentials::new(current.root().clone(), old, key).unwrap()
+    Credentials::new(current.roots().clone(), old, key).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -324,4 +328,107 @@ async fn a_cluster_that_was_off_for_longer_than_its_certificates_live_comes_back
     for house in back {
         house.manager.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_that_was_ordered_is_carried_out_at_the_next_start_even_with_an_expired_certificate() {
+    let first = House::found().await;
+    let second = first.joined("second").await;
+    let whole = recovery::plan(&second.manager.raft, &second.manager.machine.state()).await;
+    assert!(whole.is_err(), "there is a majority");
+    let (lost, old) = (
+        copy(&first.manager.live.load()),
+        expired(&first.authority(), &second.manager.live.load()),
+    );
+    eventually("the second knows its place", || {
+        second.manager.managers().len() == 2
+    })
+    .await;
+    first.manager.stop().await;
+    let plan = recovery::plan(&second.manager.raft, &second.manager.machine.state())
+        .await
+        .unwrap();
+    assert!(plan.words.contains("first at 127.0.0.1:"), "{}", plan.words);
+    let dir = second.place.path().join("manager");
+    recovery::order(&dir, &plan.survivor).unwrap();
+    second.manager.stop().await;
+    let second = House::start(second.place, second.home, second.address, old).await;
+    assert_eq!(
+        (second.cluster().incarnation, second.manager.managers().len()),
+        (2, 1)
+    );
+    assert_eq!(recovery::ordered(&dir).unwrap(), None);
+    eventually("a renewal", || {
+        second.manager.live.load().certificate().not_after() > system_now()
+    })
+    .await;
+    let back = second
+        .call(&lost)
+        .await
+        .join_raft(wire::JoinRaftRequest::default())
+        .await;
+    assert!(crate::place::is_superseded(&back.unwrap_err()));
+    let third = second.joined("third").await;
+    assert_eq!(second.manager.raft.members().voters.len(), 2);
+    third.manager.stop().await;
+    second.manager.stop().await;
+}
+
+/// A renewal over a new connection; none where either end does not believe the other.
+async fn renewed(house: &House, current: &Credentials) -> Option<Credentials> {
+    let (live, expect) = (
+        LiveCredentials::new(copy(current)),
+        Expect::manager(current.cluster()),
+    );
+    let channel = dial(&house.address.to_string(), expect, &live).await.ok()?;
+    Some(renew(channel, current).await.ok()?.credentials)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_root_waits_for_each_node_in_each_stage_and_then_the_old_one_admits_nobody() {
+    let house = House::found().await;
+    let (old, token) = (house.authority(), house.token(Role::Worker));
+    let mut worker = house.join(&token, Role::Worker).await.unwrap();
+    let operator = house
+        .join(&house.token(Role::Operator), Role::Operator)
+        .await
+        .unwrap();
+    let next = Authority::create(house.cluster().id, system_now()).unwrap();
+    while house.cluster().rotation.is_none() {
+        house
+            .change_cluster(|cluster| cluster.rotation = Some(RootRotation::Announced(next.to_state())))
+            .await;
+    }
+    let stands_at = |step: &str| {
+        let words = rotation::progress(&house.manager.machine.state()).unwrap_or_default();
+        words.starts_with(step) && words.ends_with("waiting for worker")
+    };
+    for step in ["step 1", "step 2"] {
+        eventually(step, || stands_at(step)).await;
+        // An answer that is lost counts for nothing.
+        renewed(&house, &worker).await.unwrap();
+        worker = renewed(&house, &worker).await.unwrap();
+        assert!(stands_at(step));
+        renewed(&house, &worker).await.unwrap();
+    }
+    let only_new = Roots::from(next.root().clone());
+    eventually("the old root is gone", || {
+        *house.manager.live.load().roots() == only_new
+    })
+    .await;
+    assert_eq!(*renewed(&house, &worker).await.unwrap().roots(), only_new);
+    assert_eq!(*house.home.load().unwrap().unwrap().credentials.roots(), only_new);
+    // It believes the managers; they do not believe it.
+    let both = Roots::from_pem(&(old.root().to_pem() + &next.root().to_pem()))
+        .unwrap()
+        .unwrap();
+    let key = PrivateKey::from_der(&operator.key().to_der()).unwrap();
+    let stale = Credentials::new(both, operator.certificate().clone(), key).unwrap();
+    assert!(renewed(&house, &stale).await.is_none());
+    assert!(house.join(&token, Role::Worker).await.is_err());
+    house
+        .join(&house.token(Role::Worker), Role::Worker)
+        .await
+        .unwrap();
+    house.manager.stop().await;
 }

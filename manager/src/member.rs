@@ -5,15 +5,19 @@ use std::time::Duration;
 use shoal_daemon::home::Member;
 use shoal_daemon::local::Orders;
 use shoal_daemon::order::{
-    Answer, Before, FormerMembership, JoinOrder, LeaveOrder, Order, Outcome, Phase, answer_with,
+    Answer, Before, FormerMembership, JoinOrder, LeaveOrder, Order, Outcome, Phase, RecoverOrder,
+    answer_with, refuse,
 };
 use shoal_proto::identity::{Membership, Standing, dial_pinned, is_removed};
+use shoal_proto::unlock_key::UnlockKey;
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::daemon::{Begin, Daemon, DaemonError, Pending, outcome};
 use crate::manager::{Manager, StartError};
 use crate::place::{Fate, ask_around, ask_in, is_final, is_led, is_superseded, leave};
+use crate::raft::RaftHandle;
+use crate::recovery;
 
 /// Between two tries to get into the group, or to hear from it.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -38,6 +42,8 @@ pub(crate) enum Ended {
     Left(Answer<Vec<String>>),
     /// It was given up for another.
     Rejoin(JoinOrder, Answer<Outcome>),
+    /// It starts again, without the other managers; its closed log knows how it is locked.
+    Recover(RaftHandle, Answer<()>),
     /// A founding failed before there was a cluster.
     NotFounded,
     /// A join was refused for good.
@@ -74,7 +80,7 @@ pub(crate) async fn run(daemon: &Daemon, begin: Begin, orders: &mut Orders) -> R
                 membership,
             } = *member;
             daemon.show(Phase::Joining, membership.clone(), "joining");
-            let manager = match daemon.start(credentials).await {
+            let manager = match daemon.start(credentials, None).await {
                 Ok(manager) => manager,
                 Err(error) => {
                     answer_with(pending.answer, Err(Status::internal(error.to_string())));
@@ -90,7 +96,18 @@ pub(crate) async fn run(daemon: &Daemon, begin: Begin, orders: &mut Orders) -> R
                 }),
             )
         }
-        Begin::Resume(member) => resume(daemon, *member).await?,
+        Begin::Resume {
+            member,
+            unlock,
+            answer,
+        } => {
+            let resumed = resume(daemon, *member, unlock).await;
+            if let Some(answer) = answer {
+                let told = resumed.as_ref().map(drop);
+                answer_with(answer, told.map_err(|error| Status::internal(error.to_string())));
+            }
+            resumed?
+        }
     };
     let ended = take_part(daemon, &manager, joining, orders).await;
     manager.stop().await;
@@ -113,7 +130,7 @@ async fn found(
         .home
         .membership(&founded.credentials, vec![advertise.to_owned()]);
     daemon.show(Phase::Joining, here.clone(), "founding a cluster");
-    let manager = daemon.start(founded.copy_credentials()?).await?;
+    let manager = daemon.start(founded.copy_credentials()?, None).await?;
     if let Err(error) = finish_founding(daemon, &manager, founded, advertise).await {
         manager.stop().await;
         return Err(error);
@@ -133,13 +150,17 @@ async fn finish_founding(
     Ok(daemon.home.keep(&founded.credentials, &[advertise.to_owned()])?)
 }
 
-async fn resume(daemon: &Daemon, member: Member) -> Result<(Manager, Option<Joining>), DaemonError> {
+async fn resume(
+    daemon: &Daemon,
+    member: Member,
+    unlock: Option<UnlockKey>,
+) -> Result<(Manager, Option<Joining>), DaemonError> {
     let Member {
         credentials,
         membership,
     } = member;
     daemon.show(Phase::Joining, membership.clone(), "coming back");
-    let manager = daemon.start(credentials).await?;
+    let manager = daemon.start(credentials, unlock).await?;
     if manager.raft.has_group() {
         return Ok((manager, None));
     }
@@ -325,7 +346,7 @@ async fn carry_out(daemon: &Daemon, manager: &Manager, order: Order) -> Option<E
             answer_with(answer, Ok(outcome(here, Before::Already, Vec::new())));
             None
         }
-        Order::Join(order, answer) if order.token.root() == current.root().digest() => {
+        Order::Join(order, answer) if current.roots().contains(order.token.root()) => {
             // A manager that was demoted a moment ago may not have noticed, and is promoted again.
             let known = matches!(manager.standing(), Standing::Superseded | Standing::Removed);
             if known || ask_around(daemon, manager).await.is_some() {
@@ -349,6 +370,17 @@ async fn carry_out(daemon: &Daemon, manager: &Manager, order: Order) -> Option<E
             );
             None
         }
+        Order::Unlock(_, answer) => {
+            answer_with(answer, Ok(()));
+            None
+        }
+        Order::Recover(order, answer) => match order_recovery(daemon, manager, order).await {
+            Ok(()) => Some(Ended::Recover(manager.raft.clone(), answer)),
+            Err(words) => {
+                refuse(answer, &words);
+                None
+            }
+        },
         Order::Leave(LeaveOrder::Forced, answer) => Some(Ended::Left(answer)),
         Order::Leave(LeaveOrder::Orderly, answer) => match leave(manager).await {
             Ok(()) => Some(Ended::Left(answer)),
@@ -358,6 +390,15 @@ async fn carry_out(daemon: &Daemon, manager: &Manager, order: Order) -> Option<E
             }
         },
     }
+}
+
+async fn order_recovery(daemon: &Daemon, manager: &Manager, order: RecoverOrder) -> Result<(), String> {
+    let plan = recovery::plan(&manager.raft, &manager.machine.state()).await?;
+    if order == RecoverOrder::Ask {
+        return Err(plan.words);
+    }
+    let dir = daemon.args.state_dir();
+    recovery::order(&dir, &plan.survivor).map_err(|error| format!("{}: {error}", dir.display()))
 }
 
 /// The other cluster's id, where its manager answers.

@@ -63,6 +63,12 @@ pub struct NodeKeys {
     pub agent: Option<Digest>,
     /// The manager's.
     pub manager: Option<Digest>,
+    /// Digest of the roots that the agent holds; none where it never said. Known to managers only.
+    #[serde(default)]
+    pub agent_roots: Option<Digest>,
+    /// The same of the manager.
+    #[serde(default)]
+    pub manager_roots: Option<Digest>,
 }
 
 /// A manager's place in Raft.

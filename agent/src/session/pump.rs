@@ -204,6 +204,7 @@ impl<'a> Pump<'a> {
                     open.bulk_id,
                 ));
             }
+            Down::Renew(_) => self.link.renew.notify_one(),
             Down::Promote(promote) => {
                 tokio::spawn(hand_on(self.link.manager_socket.clone(), promote));
             }

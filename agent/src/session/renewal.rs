@@ -1,4 +1,5 @@
-//! Renews the certificate at half its life, with any manager that answers. The old one stays in use until then.
+//! Renews the certificate at half its life or when the roots change, with any manager that answers. The old one stays in
+//! use until then.
 
 use std::time::Duration;
 
@@ -9,28 +10,43 @@ use crate::clock;
 
 /// The clock is looked at again after this, however far the renewal is: hosts sleep.
 const LOOK_AGAIN_MS: u64 = 600_000;
-/// Wait after a failure.
-const RETRY_MS: u64 = 60_000;
+/// The first wait after a failure; doubled up to the longest.
+const RETRY_FIRST_MS: u64 = 2_000;
+const RETRY_LONGEST_MS: u64 = 60_000;
 
 pub(super) async fn run(link: Link) {
     loop {
-        let due = link.live.load().certificate().renew_at();
-        let left_ms = due.ms_since(clock::wall());
-        if left_ms > 0 {
-            tokio::time::sleep(Duration::from_millis(left_ms.min(LOOK_AGAIN_MS))).await;
-            continue;
+        tokio::select! {
+            () = half_life(&link) => {}
+            () = link.renew.notified() => {}
         }
-        let mut done = false;
-        for address in link.candidates() {
-            done = now(&link, &address).await;
-            if done {
-                break;
-            }
+        let before = link.live.load().roots().digest();
+        let mut retry_ms = RETRY_FIRST_MS;
+        while !with_anybody(&link).await {
+            // All nodes are told of other roots at once, and the leader signs only so fast.
+            tokio::time::sleep(Duration::from_millis(rand::random_range(retry_ms / 2..=retry_ms))).await;
+            retry_ms = (retry_ms * 2).min(RETRY_LONGEST_MS);
         }
-        if !done {
-            tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+        if link.live.load().roots().digest() != before {
+            // The next renewal confirms that they are on the disk.
+            link.renew.notify_one();
         }
     }
+}
+
+async fn half_life(link: &Link) {
+    while let left_ms @ 1.. = link.live.load().certificate().renew_at().ms_since(clock::wall()) {
+        tokio::time::sleep(Duration::from_millis(left_ms.min(LOOK_AGAIN_MS))).await;
+    }
+}
+
+async fn with_anybody(link: &Link) -> bool {
+    for address in link.candidates() {
+        if now(link, &address).await {
+            return true;
+        }
+    }
+    false
 }
 
 /// Renews with this manager. Answers whether that worked.
@@ -41,7 +57,7 @@ pub(super) async fn now(link: &Link, address: &str) -> bool {
             .await
             .map_err(|error| error.to_string())?;
         link.folder
-            .write_credentials(&renewed.credentials)
+            .write_certificate(&renewed.credentials)
             .map_err(|error| error.to_string())?;
         link.live.swap(renewed.credentials);
         link.keep_managers(renewed.managers);

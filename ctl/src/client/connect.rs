@@ -157,6 +157,22 @@ impl Target {
         }
     }
 
+    /// Renews a context that holds other roots than these, over a connection that was made while they were believed.
+    pub(super) async fn follow_roots(
+        &self,
+        channel: &Channel,
+        reached: &str,
+        roots_pem: &str,
+    ) -> anyhow::Result<()> {
+        if let Self::Context { name, folder, .. } = self {
+            let current = Known::load(name, folder)?.credentials;
+            if current.roots().to_pem() != roots_pem {
+                try_to_renew(channel, folder, &current, reached).await;
+            }
+        }
+        Ok(())
+    }
+
     /// Keeps the cluster's list of managers with the context, for the day when the one it was made with is gone. The
     /// address that was `reached` stays: it may be the only one that this workstation can use.
     pub(super) fn keep_managers(&self, told: &str, reached: Option<&str>) {
@@ -263,8 +279,8 @@ impl Known {
         });
         match found.await {
             Ok((address, channel)) => {
-                if matches!(care, Care::Full) {
-                    renew_if_due(&channel, folder, &live, &address).await;
+                if matches!(care, Care::Full) && due(&live.load(), clock::now()) {
+                    try_to_renew(&channel, folder, &live.load(), &address).await;
                 }
                 let address = Some(address);
                 Ok(Reached { channel, address })
@@ -303,12 +319,8 @@ fn in_words(ago_ms: u64) -> String {
 const RENEW_WITHIN: Duration = Duration::from_secs(2);
 
 /// A renewal that fails is no reason to fail the command: the certificate still holds, and the next use tries again.
-async fn renew_if_due(channel: &Channel, folder: &Folder, live: &LiveCredentials, reached: &str) {
-    let current = live.load();
-    if !due(&current, clock::now()) {
-        return;
-    }
-    let renewed = tokio::time::timeout(RENEW_WITHIN, renew(channel.clone(), &current)).await;
+async fn try_to_renew(channel: &Channel, folder: &Folder, current: &Credentials, reached: &str) {
+    let renewed = tokio::time::timeout(RENEW_WITHIN, renew(channel.clone(), current)).await;
     let Ok(renewed) = renewed else {
         anstream::eprintln!(
             "warning: the certificate was not renewed: {reached} did not answer within {RENEW_WITHIN:?}"

@@ -11,6 +11,7 @@ pub(crate) mod exec;
 #[cfg(test)]
 pub(crate) mod house_test;
 mod image;
+mod keys;
 mod names;
 mod node;
 mod race;
@@ -28,6 +29,7 @@ use std::time::Duration;
 
 pub use connect::{LOCAL_SOCKET, Target};
 pub use events::{Begin, Events, News, Thing};
+pub use keys::{CaStatus, LockChange};
 pub use names::{Name, Named};
 pub use node::{NodeUpdate, TokenKind};
 pub use rows::{
@@ -80,6 +82,7 @@ pub struct Cluster {
     address: Option<String>,
     /// All managers, as last told.
     managers: String,
+    channel: Channel,
     control: ControlClient<Channel>,
     freshness: Freshness,
 }
@@ -122,7 +125,8 @@ impl Cluster {
             target,
             address: reached.address,
             managers: String::new(),
-            control: client(reached.channel),
+            control: client(reached.channel.clone()),
+            channel: reached.channel,
             freshness,
         })
     }
@@ -154,7 +158,8 @@ impl Cluster {
             }
             sleep(PAUSE).await;
             if let Ok(reached) = self.target.connect(self.address.as_deref()).await {
-                self.control = client(reached.channel);
+                self.control = client(reached.channel.clone());
+                self.channel = reached.channel;
                 self.address = reached.address;
             }
         }
@@ -215,7 +220,8 @@ fn may_ask_again(status: &Status) -> bool {
 
 const NO_SUCH_CALL: &str = "the manager that answers does not serve this: it belongs to no cluster yet (`shoal-manager \
                             status` says so; `shoal-manager init` founds one, `shoal-manager join ADDR --token T` joins \
-                            one), or it is of another version than this program (`shoal --version`)";
+                            one), it is locked (`shoal-manager unlock`), or it is of another version than this \
+                            program (`shoal --version`)";
 
 /// What to tell of a call that failed, with the exit code it deserves.
 fn explain(status: &Status) -> anyhow::Error {

@@ -66,6 +66,8 @@ impl Cluster {
             managers_may_be_lost: answer.managers_may_be_lost,
             warnings: answer.warnings,
             spare: answer.spare.map(super::simulate::spare),
+            autolock: answer.autolock,
+            ca: super::keys::ca_status(answer.ca),
         })
     }
 
@@ -81,6 +83,19 @@ impl Cluster {
         };
         self.call(request, async |c, r| c.update_cluster(r).await).await?;
         Ok(())
+    }
+
+    /// Has the containers of tasks removed that were forgotten in a recovery.
+    ///
+    /// # Errors
+    /// When the cluster was never recovered, or no manager answers.
+    pub async fn purge(&mut self) -> anyhow::Result<()> {
+        let request = wire::PurgeClusterRequest {
+            request_id: request_id(),
+        };
+        self.call(request, async |c, r| c.purge_cluster(r).await)
+            .await
+            .map(drop)
     }
 
     /// A join token of a role.

@@ -43,6 +43,10 @@ pub struct ClusterStatus {
     pub warnings: Vec<String>,
     /// Whether any one node may be lost; none from a manager that does not say.
     pub spare: Option<super::simulate::Spare>,
+    /// Whether managers need the unlock key to start.
+    pub autolock: bool,
+    /// The root.
+    pub ca: super::CaStatus,
 }
 
 /// One manager.

@@ -4,8 +4,9 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 
-use super::{ShownArgs, cluster_spare, cluster_update};
+use super::{ShownArgs, cluster_keys, cluster_spare, cluster_update};
 use crate::client::{ClusterStatus, TokenKind};
+use crate::confirm::ConfirmArgs;
 use crate::exit::{Ends, Exit};
 use crate::render::output::{Format, say};
 use crate::render::table::Table;
@@ -30,6 +31,17 @@ pub enum Command {
         after_help = "Examples:\n  shoal cluster join-token worker --rotate\n  shoal cluster join-token worker --one-use --valid 30m"
     )]
     JoinToken(JoinTokenArgs),
+    /// Print the root certificate, or replace it
+    #[command(after_help = "Examples:\n  shoal cluster ca\n  shoal cluster ca --rotate")]
+    Ca(cluster_keys::CaArgs),
+    /// Print the key that managers need to start, or replace it
+    #[command(
+        after_help = "Examples:\n  shoal cluster unlock-key --quiet\n  shoal cluster unlock-key --rotate"
+    )]
+    UnlockKey(cluster_keys::UnlockKeyArgs),
+    /// After `shoal-manager recover`: remove the containers that only the lost managers knew of
+    #[command(after_help = "Examples:\n  shoal cluster purge --force")]
+    Purge(ConfirmArgs),
 }
 
 /// Arguments of `cluster status`.
@@ -82,6 +94,9 @@ impl Command {
             Self::Inspect(shown) => inspect(session, &shown).await,
             Self::Update(args) => cluster_update::run(session, *args).await,
             Self::JoinToken(args) => join_token(session, args).await,
+            Self::Ca(args) => cluster_keys::ca(session, args).await,
+            Self::UnlockKey(args) => cluster_keys::unlock_key(session, args).await,
+            Self::Purge(confirm) => purge(session, confirm).await,
         }
     }
 }
@@ -108,6 +123,12 @@ async fn status(session: &Session, args: StatusArgs) -> anyhow::Result<Exit> {
     ));
     if let Some(spare) = &status.spare {
         out.push_str(&format!("Spare:     {}\n", cluster_spare::line(spare)));
+    }
+    if status.autolock {
+        out.push_str("Autolock:  managers need the unlock key to start\n");
+    }
+    if let Some(words) = &status.ca.rotation {
+        out.push_str(&format!("Root:      being rotated, {words}\n"));
     }
     let mut table = Table::new(&["MANAGER", "ADDRESS", "STATUS"]);
     for manager in &status.managers {
@@ -140,6 +161,8 @@ fn as_data(status: &ClusterStatus) -> serde_json::Value {
         "TasksRunning": status.tasks_running,
         "ManagersMayBeLost": status.managers_may_be_lost,
         "Managers": status.managers.iter().map(manager).collect::<Vec<_>>(),
+        "Autolock": status.autolock,
+        "RootRotation": status.ca.rotation,
         "Warnings": status.warnings,
         "Spare": status.spare.as_ref().map(cluster_spare::data),
     })
@@ -153,6 +176,15 @@ async fn inspect(session: &Session, shown: &ShownArgs) -> anyhow::Result<Exit> {
         "Spec": cluster_update::as_data(&status.spec),
     });
     say(&shown.text(vec![found])?);
+    Ok(Exit::Done)
+}
+
+async fn purge(session: &Session, confirm: ConfirmArgs) -> anyhow::Result<Exit> {
+    confirm
+        .confirm("Containers that only the lost managers knew of are removed on all nodes")
+        .await?;
+    session.cluster().await?.purge().await?;
+    say("They are being removed; on a node that is away, when it is back.\n");
     Ok(Exit::Done)
 }
 

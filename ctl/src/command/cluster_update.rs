@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use shoal_proto::cluster::{ClusterSpec, Privileged};
 use shoal_proto::subnet::Subnet;
 
+use crate::client::LockChange;
 use crate::exit::Exit;
 use crate::flags::pair;
 use crate::render::inspect::NS;
@@ -55,6 +56,9 @@ pub struct UpdateArgs {
     /// How long certificates are good that are made from now on
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     cert_expiry: Option<u64>,
+    /// Whether a manager that starts waits for the unlock key, without which its disk tells nothing
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    autolock: Option<bool>,
     /// Log driver of tasks that name none
     #[arg(long, value_name = "NAME")]
     log_driver: Option<String>,
@@ -85,11 +89,18 @@ pub(super) async fn run(session: &Session, args: UpdateArgs) -> anyhow::Result<E
     let mut cluster = session.cluster().await?;
     let status = cluster.status().await?;
     let mut spec = status.spec.clone();
-    if !apply(&mut spec, args)? {
+    let lock = args
+        .autolock
+        .map(|on| if on { LockChange::On } else { LockChange::Off });
+    if apply(&mut spec, args)? {
+        cluster.update_rules(&spec, status.version).await?;
+        say(&format!("{}\n", lines(&spec).trim_end()));
+    } else if lock.is_none() {
         bail!("nothing to change: name a rule, such as --task-history-limit 10");
     }
-    cluster.update_rules(&spec, status.version).await?;
-    say(&format!("{}\n", lines(&spec).trim_end()));
+    if let Some(how) = lock {
+        super::cluster_keys::set_autolock(&mut cluster, how).await?;
+    }
     Ok(Exit::Done)
 }
 

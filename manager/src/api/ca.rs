@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Group, Proposal, State};
-use shoal_proto::identity::Caller;
+use shoal_proto::identity::{Caller, Identity};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
@@ -38,6 +38,7 @@ pub struct CaService {
 }
 
 struct Inner {
+    identity: Identity,
     raft: RaftHandle,
     machine: Arc<StateMachine>,
     peers: Peers,
@@ -54,11 +55,12 @@ impl std::fmt::Debug for CaService {
 impl CaService {
     /// The service of one manager.
     #[must_use]
-    pub fn new(raft: RaftHandle, machine: Arc<StateMachine>, peers: Peers) -> Self {
+    pub fn new(identity: Identity, raft: RaftHandle, machine: Arc<StateMachine>, peers: Peers) -> Self {
         let limit = RateLimit::new(Instant::now());
         let ids = Mutex::new(IdSource::from_entropy(rand::random()));
         Self {
             inner: Arc::new(Inner {
+                identity,
                 raft,
                 machine,
                 peers,
@@ -79,7 +81,7 @@ impl CaService {
         Authority::from_state(&cluster.ca).map_err(|error| Status::internal(error.to_string()))
     }
 
-    async fn propose(&self, cause: &Cause, group: Group) -> Result<(), Status> {
+    pub(crate) async fn propose(&self, cause: &Cause, group: Group) -> Result<(), Status> {
         let state = self.inner.machine.state();
         let proposal = Proposal::new(now(&state), cause.clone(), vec![group]);
         let bytes = proposal.to_bytes().map_err(|error| fault::encode(&error))?;

@@ -121,7 +121,15 @@ pub fn admit(
             warnings.extend(look_alikes(state, &node, application));
             let id = node.id;
             if node.meta.version == 0 || recorded(&node.plan.keys, admitted.role) != Some(application.key) {
-                group.put(with_key(node, admitted.role, application.key));
+                let held = Held {
+                    key: application.key,
+                    roots: Some(super::rotation::wanted(cluster)),
+                };
+                let mut node = with(node, admitted.role, held);
+                if admitted.role == Role::Manager {
+                    node.plan.desired_role = NodeRole::Manager;
+                }
+                group.put(node);
             }
             Subject::new(admitted.role, &id.text()).expect("a node's id is an id")
         }
@@ -136,6 +144,15 @@ pub fn admit(
     })
 }
 
+/// What a daemon has on its disk.
+#[derive(Debug, Clone, Copy)]
+pub struct Held {
+    /// SHA-256 of its public key.
+    pub key: Digest,
+    /// SHA-256 of the roots that it believes; none from a build that does not say.
+    pub roots: Option<Digest>,
+}
+
 /// Decides about a fresh certificate for `caller`, whose key `old` the call table has checked against the state.
 ///
 /// # Errors
@@ -143,7 +160,7 @@ pub fn admit(
 pub fn renew(
     state: &State,
     caller: &Identity,
-    new: Digest,
+    held: Held,
     clock: Timestamp,
     now: Timestamp,
 ) -> Result<Admission, Refusal> {
@@ -151,8 +168,9 @@ pub fn renew(
     let mut group = Group::new();
     if let Some(id) = caller.node() {
         let node = state.node(id).ok_or(Refusal::Gone(id))?;
-        if recorded(&node.plan.keys, caller.role()) != Some(new) {
-            group.put(with_key(Node::clone(node), caller.role(), new));
+        let next = with(Node::clone(node), caller.role(), held);
+        if next.plan.keys != node.plan.keys {
+            group.put(next);
         }
     }
     Ok(Admission {
@@ -244,14 +262,13 @@ const fn recorded(keys: &NodeKeys, role: Role) -> Option<Digest> {
     }
 }
 
-const fn with_key(mut node: Node, role: Role, key: Digest) -> Node {
-    match role {
-        Role::Manager => {
-            node.plan.keys.manager = Some(key);
-            node.plan.desired_role = NodeRole::Manager;
-        }
-        _ => node.plan.keys.agent = Some(key),
-    }
+fn with(mut node: Node, role: Role, held: Held) -> Node {
+    let keys = &mut node.plan.keys;
+    let (key, roots) = match role {
+        Role::Manager => (&mut keys.manager, &mut keys.manager_roots),
+        _ => (&mut keys.agent, &mut keys.agent_roots),
+    };
+    (*key, *roots) = (Some(held.key), held.roots.or(*roots));
     node
 }
 

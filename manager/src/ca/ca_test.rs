@@ -466,9 +466,13 @@ fn a_renewal_records_a_new_key_and_changes_nothing_for_the_old_one() {
     let mut house = House::new();
     let token = house.token(Role::Worker);
     let worker = house.admit(&application(Some(token), "a"), NOW).unwrap();
-    let same = renew(&house.state, &worker, Digest::of(b"a"), NOW, NOW).unwrap();
+    let held = |key: &[u8]| super::Held {
+        key: Digest::of(key),
+        roots: None,
+    };
+    let same = renew(&house.state, &worker, held(b"a"), NOW, NOW).unwrap();
     assert!(same.group.is_empty());
-    let new = renew(&house.state, &worker, Digest::of(b"b"), NOW, NOW).unwrap();
+    let new = renew(&house.state, &worker, held(b"b"), NOW, NOW).unwrap();
     house.write(new.group);
     assert_eq!(
         standing(&house.state, &worker, &Digest::of(b"b")),

@@ -8,9 +8,10 @@ mod authority;
 mod limit;
 mod members;
 mod request;
+pub mod rotation;
 mod token;
 
-pub use admit::{Admission, Application, NODES_MAX, Refusal, admit, renew};
+pub use admit::{Admission, Application, Held, NODES_MAX, Refusal, admit, renew};
 pub use authority::{Authority, AuthorityError, ROOT_LIFETIME_MS};
 pub use limit::{Limited, RateLimit};
 pub use members::{StateMembers, standing};

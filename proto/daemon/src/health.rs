@@ -84,6 +84,7 @@ fn page(kind: Kind, state: &DaemonState) -> (StatusCode, String) {
         (Phase::Waiting, _) => (StatusCode::OK, "waiting"),
         (Phase::Joining, Kind::Agent) => (StatusCode::SERVICE_UNAVAILABLE, "no session"),
         (Phase::Joining, Kind::Manager) => (StatusCode::SERVICE_UNAVAILABLE, "starting"),
+        (Phase::Locked, _) => (StatusCode::SERVICE_UNAVAILABLE, "locked"),
         (Phase::Removed, _) => (StatusCode::GONE, "removed"),
     };
     (code, format!("{word}: {}\n", state.message))

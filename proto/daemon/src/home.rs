@@ -1,10 +1,12 @@
 //! The host's identity folder as a daemon uses it: its own credentials in it, and how it gets its first ones. Writes that
 //! folder and nothing else.
 
+use std::path::PathBuf;
+
 use shoal_proto::digest::Digest;
 use shoal_proto::identity::{
-    Applicant, Credentials, FORMAT, Folder, FolderError, JoinError, LiveCredentials, Membership, join,
-    machine_digest,
+    Applicant, Credentials, FORMAT, Folder, FolderError, JoinError, Joined, LiveCredentials, Membership,
+    PrivateKey, dial_local, join, join_through, machine_digest,
 };
 
 use crate::args::HostArgs;
@@ -22,6 +24,8 @@ pub struct Home {
     pub machine: Option<Digest>,
     /// What the host is called.
     pub hostname: String,
+    /// Where the host's other daemon vouches for this one, when it keeps its key under lock.
+    pub sibling_socket: Option<PathBuf>,
 }
 
 /// There is no identity, or none that can be used.
@@ -33,6 +37,11 @@ pub enum HomeError {
     /// The manager's answer.
     #[error(transparent)]
     Join(#[from] JoinError),
+    /// Nobody can vouch for this host.
+    #[error(
+        "this host's manager is locked or does not run: start it, run `shoal-manager unlock`, and join again"
+    )]
+    Locked,
 }
 
 /// A daemon's identity, and where its managers are.
@@ -60,6 +69,7 @@ impl Home {
             folder: Folder::new(host.identity_dir()),
             machine: machine_digest(&host.machine_id_file),
             hostname,
+            sibling_socket: None,
         }
     }
 
@@ -68,10 +78,18 @@ impl Home {
     /// # Errors
     /// When they are there and cannot be used.
     pub fn load(&self) -> Result<Option<Member>, HomeError> {
+        self.load_with(None)
+    }
+
+    /// The same, where the key may have been kept under lock.
+    ///
+    /// # Errors
+    /// As [`Home::load`].
+    pub fn load_with(&self, key: Option<PrivateKey>) -> Result<Option<Member>, HomeError> {
         let Some(membership) = self.folder.membership(self.machine)? else {
             return Ok(None);
         };
-        let credentials = self.folder.credentials(self.kind.role())?;
+        let credentials = self.folder.credentials_with(self.kind.role(), key)?;
         Ok(credentials.map(|credentials| Member {
             credentials,
             membership,
@@ -88,21 +106,13 @@ impl Home {
         order: &JoinOrder,
         advertise: String,
     ) -> Result<(Member, Vec<String>), HomeError> {
-        let sibling = match self.folder.membership(self.machine)? {
-            Some(_) => self
-                .folder
-                .credentials(self.kind.sibling().role())?
-                .map(LiveCredentials::new),
-            None => None,
-        };
         let applicant = Applicant {
             hostname: self.hostname.clone(),
             machine: self.machine,
             labels: order.labels.clone().into_iter().collect(),
             advertise,
         };
-        let role = self.kind.role();
-        let joined = join(&order.address, &order.token, role, applicant, sibling.as_ref()).await?;
+        let joined = self.apply(order, applicant).await?;
         let mut managers = joined.managers;
         if !managers.contains(&order.address) {
             managers.push(order.address.clone());
@@ -115,6 +125,28 @@ impl Home {
             membership,
         };
         Ok((member, joined.warnings))
+    }
+
+    async fn apply(&self, order: &JoinOrder, applicant: Applicant) -> Result<Joined, HomeError> {
+        let (role, other) = (self.kind.role(), self.kind.sibling().role());
+        if let Some(socket) = self
+            .sibling_socket
+            .as_ref()
+            .filter(|_| self.folder.lacks_key(other))
+        {
+            let channel = dial_local(socket).await.map_err(|_| HomeError::Locked)?;
+            return match join_through(channel, &order.token, role, applicant).await {
+                Err(JoinError::Refused(status)) if status.code() == tonic::Code::Unimplemented => {
+                    Err(HomeError::Locked)
+                }
+                other => Ok(other?),
+            };
+        }
+        let sibling = match self.folder.membership(self.machine)? {
+            Some(_) => self.folder.credentials(other)?.map(LiveCredentials::new),
+            None => None,
+        };
+        Ok(join(&order.address, &order.token, role, applicant, sibling.as_ref()).await?)
     }
 
     /// Writes the daemon's identity.

@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 use crate::kind::Kind;
 use crate::order::{
     Answer, Before, DaemonState, FormerMembership, InitOrder, JoinOrder, LeaveOrder, Order, Outcome,
+    RecoverOrder,
 };
 
 /// Orders that wait while one is carried out.
@@ -100,6 +101,29 @@ impl Local for LocalService {
         };
         let left = self.order(|answer| Order::Leave(order, answer)).await?;
         Ok(Response::new(wire::LeaveResponse { left }))
+    }
+
+    async fn unlock(
+        &self,
+        request: Request<wire::UnlockRequest>,
+    ) -> Result<Response<wire::UnlockResponse>, Status> {
+        let key = request.get_ref().key.parse();
+        let key = key.map_err(|error| Status::invalid_argument(format!("{error}")))?;
+        self.order(|answer| Order::Unlock(key, answer)).await?;
+        Ok(Response::new(wire::UnlockResponse {}))
+    }
+
+    async fn recover(
+        &self,
+        request: Request<wire::RecoverRequest>,
+    ) -> Result<Response<wire::RecoverResponse>, Status> {
+        let order = if request.get_ref().force {
+            RecoverOrder::Forced
+        } else {
+            RecoverOrder::Ask
+        };
+        self.order(|answer| Order::Recover(order, answer)).await?;
+        Ok(Response::new(wire::RecoverResponse {}))
     }
 
     async fn status(

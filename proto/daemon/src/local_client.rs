@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::kind::Kind;
-use crate::order::LeaveOrder;
+use crate::order::{LeaveOrder, RecoverOrder};
 
 /// A daemon on this host.
 #[derive(Debug, Clone)]
@@ -94,7 +94,7 @@ pub struct InitWish {
 pub struct DaemonStatus {
     /// `agent` or `manager`.
     pub daemon: String,
-    /// `waiting`, `joining`, `running` or `removed`.
+    /// `waiting`, `locked`, `joining`, `running` or `removed`.
     pub state: String,
     /// Empty while waiting.
     pub cluster: String,
@@ -192,6 +192,25 @@ impl DaemonClient {
         let force = how == LeaveOrder::Forced;
         let answer = self.0.leave(wire::LeaveRequest { force }).await?;
         Ok(answer.into_inner().left)
+    }
+
+    /// Lets a locked manager start.
+    ///
+    /// # Errors
+    /// The daemon's refusal, in words for operators.
+    pub async fn unlock(&mut self, key: String) -> Result<(), CallError> {
+        self.0.unlock(wire::UnlockRequest { key }).await?;
+        Ok(())
+    }
+
+    /// Lets a manager go on alone.
+    ///
+    /// # Errors
+    /// The daemon's refusal, in words for operators.
+    pub async fn recover(&mut self, how: RecoverOrder) -> Result<(), CallError> {
+        let force = how == RecoverOrder::Forced;
+        self.0.recover(wire::RecoverRequest { force }).await?;
+        Ok(())
     }
 
     /// Asks what it is.

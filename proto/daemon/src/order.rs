@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::identity::{JoinToken, Membership};
+use shoal_proto::unlock_key::UnlockKey;
 use tokio::sync::oneshot;
 use tonic::Status;
 
@@ -26,6 +27,8 @@ pub enum Phase {
     /// No identity: an order is awaited.
     #[default]
     Waiting,
+    /// A manager that waits for the unlock key.
+    Locked,
     /// Founding, joining, or coming back; an agent also while no manager has its session.
     Joining,
     /// A member.
@@ -40,6 +43,7 @@ impl Phase {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
+            Self::Locked => "locked",
             Self::Joining => "joining",
             Self::Running => "running",
             Self::Removed => "removed",
@@ -56,6 +60,30 @@ pub enum Order {
     Join(JoinOrder, Answer<Outcome>),
     /// Leave it. The answer tells what of the cluster is left on this host.
     Leave(LeaveOrder, Answer<Vec<String>>),
+    /// Start with this key.
+    Unlock(UnlockKey, Answer<()>),
+    /// Go on without the other managers.
+    Recover(RecoverOrder, Answer<()>),
+}
+
+impl Order {
+    /// Answers that it is not carried out, and why.
+    pub fn refuse(self, words: &str) {
+        match self {
+            Self::Init(_, answer) | Self::Join(_, answer) => refuse(answer, words),
+            Self::Leave(_, answer) => refuse(answer, words),
+            Self::Unlock(_, answer) | Self::Recover(_, answer) => refuse(answer, words),
+        }
+    }
+}
+
+/// Go on without the other managers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RecoverOrder {
+    /// Refuse, and say what would happen.
+    Ask,
+    /// Do it.
+    Forced,
 }
 
 /// Where an order's answer goes.
@@ -135,4 +163,9 @@ pub fn answer_with<T>(answer: Answer<T>, with: Result<T, Status>) {
     if answer.send(with).is_err() {
         tracing::debug!("nobody waits for the answer any more");
     }
+}
+
+/// Answers that an order is not carried out, and why.
+pub fn refuse<T>(answer: Answer<T>, words: &str) {
+    answer_with(answer, Err(Status::failed_precondition(words)));
 }

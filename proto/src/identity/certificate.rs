@@ -10,6 +10,9 @@ use super::name::{Identity, Role, Subject};
 use crate::digest::Digest;
 use crate::time::Timestamp;
 
+/// The last line of a certificate in PEM.
+pub(super) const PEM_END: &str = "-----END CERTIFICATE-----\n";
+
 /// The bytes are no certificate of ours.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MalformedCertificate {
@@ -172,6 +175,51 @@ impl Root {
     }
 }
 
+/// The roots that are believed: one, and two while one takes the place of the other. Never none.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Roots(Vec<Root>);
+
+impl From<Root> for Roots {
+    fn from(root: Root) -> Self {
+        Self(vec![root])
+    }
+}
+
+impl Roots {
+    /// Reads all certificates in PEM; none where there are none.
+    ///
+    /// # Errors
+    /// When one of them is no certificate.
+    pub fn from_pem(pem: &str) -> Result<Option<Self>, MalformedCertificate> {
+        let roots = CertificateDer::pem_slice_iter(pem.as_bytes())
+            .map(|der| Root::from_der(&der.map_err(|_| MalformedCertificate::Encoding("PEM"))?))
+            .collect::<Result<Vec<_>, _>>()?;
+        Ok((!roots.is_empty()).then_some(Self(roots)))
+    }
+
+    /// PEM, in their order.
+    #[must_use]
+    pub fn to_pem(&self) -> String {
+        self.0.iter().map(Root::to_pem).collect()
+    }
+
+    /// SHA-256 of that text.
+    #[must_use]
+    pub fn digest(&self) -> Digest {
+        Digest::of(self.to_pem().as_bytes())
+    }
+
+    /// Whether the root that a join token names is among them.
+    #[must_use]
+    pub fn contains(&self, digest: Digest) -> bool {
+        self.0.iter().any(|root| root.digest() == digest)
+    }
+
+    pub(super) fn certificates(&self) -> impl Iterator<Item = CertificateDer<'static>> {
+        self.0.iter().map(|root| root.der().clone())
+    }
+}
+
 fn first_in_pem(pem: &str) -> Result<CertificateDer<'static>, MalformedCertificate> {
     CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| MalformedCertificate::Encoding("PEM"))
 }
@@ -183,7 +231,7 @@ fn to_pem(der: &[u8]) -> String {
         out.push_str(&body[start..(start + 64).min(body.len())]);
         out.push('\n');
     }
-    out.push_str("-----END CERTIFICATE-----\n");
+    out.push_str(PEM_END);
     out
 }
 

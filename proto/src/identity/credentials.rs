@@ -13,7 +13,7 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, ServerConfig, SignatureScheme};
 
-use super::certificate::{Certificate, Root};
+use super::certificate::{Certificate, Roots};
 use super::key::PrivateKey;
 use super::name::{Expect, Identity};
 use super::verify::{CallerVerifier, MemberVerifier, PinnedVerifier, VerifyError, check_chain};
@@ -38,7 +38,7 @@ pub enum CredentialsError {
 
 /// One identity, whole: it cannot be built of parts that do not go together.
 pub struct Credentials {
-    root: Root,
+    roots: Roots,
     certificate: Certificate,
     key: PrivateKey,
     for_tls: Arc<CertifiedKey>,
@@ -54,9 +54,14 @@ impl Credentials {
     /// Puts the three parts together.
     ///
     /// # Errors
-    /// When the root did not sign the certificate, or the key is another one's.
-    pub fn new(root: Root, certificate: Certificate, key: PrivateKey) -> Result<Self, CredentialsError> {
-        check_chain(&root, certificate.der())?;
+    /// When none of the roots signed the certificate, or the key is another one's.
+    pub fn new(
+        roots: impl Into<Roots>,
+        certificate: Certificate,
+        key: PrivateKey,
+    ) -> Result<Self, CredentialsError> {
+        let roots = roots.into();
+        check_chain(&roots, certificate.der())?;
         if key.public_digest() != certificate.key() {
             return Err(CredentialsError::KeyDiffers(certificate.identity()));
         }
@@ -64,11 +69,13 @@ impl Credentials {
             .key_provider
             .load_private_key(key.for_tls())
             .map_err(CredentialsError::Key)?;
-        // The root goes along so that somebody who knows only its digest can check the chain.
-        let chain = vec![certificate.der().clone(), root.der().clone()];
+        // The roots go along so that somebody who knows only a digest can check the chain.
+        let chain = std::iter::once(certificate.der().clone())
+            .chain(roots.certificates())
+            .collect();
         let for_tls = Arc::new(CertifiedKey::new(chain, signer));
         Ok(Self {
-            root,
+            roots,
             certificate,
             key,
             for_tls,
@@ -89,8 +96,8 @@ impl Credentials {
 
     /// Whom we believe.
     #[must_use]
-    pub const fn root(&self) -> &Root {
-        &self.root
+    pub const fn roots(&self) -> &Roots {
+        &self.roots
     }
 
     /// Our certificate.

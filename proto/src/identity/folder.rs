@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::certificate::{Certificate, MalformedCertificate, Root};
+use super::certificate::{Certificate, MalformedCertificate, PEM_END, Roots};
 use super::credentials::{Credentials, CredentialsError};
 use super::key::{KeyError, PrivateKey};
 use super::name::{Identity, Role};
@@ -177,13 +177,32 @@ impl Folder {
     /// # Errors
     /// When a file is missing, damaged, or does not go with the others.
     pub fn credentials(&self, role: Role) -> Result<Option<Credentials>, FolderError> {
+        self.credentials_with(role, None)
+    }
+
+    /// The same, where the key may have been kept elsewhere.
+    ///
+    /// # Errors
+    /// As [`Folder::credentials`].
+    pub fn credentials_with(
+        &self,
+        role: Role,
+        key: Option<PrivateKey>,
+    ) -> Result<Option<Credentials>, FolderError> {
         let path = self.certificate_file(role);
         let Some(pem) = read(&path)? else { return Ok(None) };
-        let certificate =
-            Certificate::from_pem(&pem).map_err(|source| FolderError::Certificate { path, source })?;
-        let root = self.root()?.ok_or_else(|| missing(self.path.join(ROOT_FILE)))?;
-        let key = self.key_of(role, &certificate)?;
-        Credentials::new(root, certificate, key)
+        let malformed = |source| FolderError::Certificate {
+            path: path.clone(),
+            source,
+        };
+        let certificate = Certificate::from_pem(&pem).map_err(malformed)?;
+        let (_, after) = pem.split_once(PEM_END).unwrap_or_default();
+        let roots = match Roots::from_pem(after).map_err(malformed)? {
+            Some(own) => own,
+            None => self.roots()?.ok_or_else(|| missing(self.path.join(ROOT_FILE)))?,
+        };
+        let key = key.map_or_else(|| self.key_of(role, &certificate), Ok)?;
+        Credentials::new(roots, certificate, key)
             .map(Some)
             .map_err(|source| FolderError::Mismatch {
                 path: self.path.clone(),
@@ -191,16 +210,53 @@ impl Folder {
             })
     }
 
-    /// The root certificate, if there is one.
+    /// The root certificates that were written last, if there are any.
     ///
     /// # Errors
-    /// When it cannot be read.
-    pub fn root(&self) -> Result<Option<Root>, FolderError> {
+    /// When they cannot be read.
+    pub fn roots(&self) -> Result<Option<Roots>, FolderError> {
         let path = self.path.join(ROOT_FILE);
         let Some(pem) = read(&path)? else { return Ok(None) };
-        Root::from_pem(&pem)
-            .map(Some)
-            .map_err(|source| FolderError::Certificate { path, source })
+        Roots::from_pem(&pem).map_err(|source| FolderError::Certificate { path, source })
+    }
+
+    /// Whether this role has a certificate here, and its key elsewhere.
+    #[must_use]
+    pub fn lacks_key(&self, role: Role) -> bool {
+        self.certificate_file(role).exists() && !self.key_file(role).exists()
+    }
+
+    /// Takes away the key of this role, which is kept elsewhere from now on.
+    ///
+    /// # Errors
+    /// When the file system says no.
+    pub fn remove_key(&self, role: Role) -> Result<(), FolderError> {
+        remove(&self.key_file(role))?;
+        remove(&self.next_key_file(role))
+    }
+
+    /// Brings that key back.
+    ///
+    /// # Errors
+    /// When the file system says no.
+    pub fn write_key(&self, credentials: &Credentials) -> Result<(), FolderError> {
+        let path = self.key_file(credentials.identity().role());
+        self.write(&path, credentials.key().to_pem().as_bytes())
+    }
+
+    /// Writes a certificate for the key that there is. Its roots lie in the same file: the daemons of a host learn of
+    /// another root each in its own time.
+    ///
+    /// # Errors
+    /// When the file system says no.
+    pub fn write_certificate(&self, credentials: &Credentials) -> Result<(), FolderError> {
+        let roots = credentials.roots().to_pem();
+        self.write(&self.path.join(ROOT_FILE), roots.as_bytes())?;
+        let chain = credentials.certificate().to_pem() + &roots;
+        self.write(
+            &self.certificate_file(credentials.identity().role()),
+            chain.as_bytes(),
+        )
     }
 
     /// Writes credentials. A crash in between leaves the old ones or the new ones, never half of each.
@@ -209,13 +265,9 @@ impl Folder {
     /// When the file system says no.
     pub fn write_credentials(&self, credentials: &Credentials) -> Result<(), FolderError> {
         let role = credentials.identity().role();
-        self.write(&self.path.join(ROOT_FILE), credentials.root().to_pem().as_bytes())?;
         let next = self.next_key_file(role);
         self.write(&next, credentials.key().to_pem().as_bytes())?;
-        self.write(
-            &self.certificate_file(role),
-            credentials.certificate().to_pem().as_bytes(),
-        )?;
+        self.write_certificate(credentials)?;
         self.rename(&next, &self.key_file(role))
     }
 
@@ -225,13 +277,8 @@ impl Folder {
     /// # Errors
     /// When the file system says no.
     pub fn forget(&self, role: Role) -> Result<(), FolderError> {
-        for path in [
-            self.certificate_file(role),
-            self.key_file(role),
-            self.next_key_file(role),
-        ] {
-            remove(&path)?;
-        }
+        remove(&self.certificate_file(role))?;
+        self.remove_key(role)?;
         let left = [Role::Worker, Role::Manager]
             .into_iter()
             .any(|role| self.certificate_file(role).exists());

@@ -4,7 +4,7 @@
 
 use tonic::transport::Channel;
 
-use super::certificate::{Certificate, MalformedCertificate, Root};
+use super::certificate::{Certificate, MalformedCertificate, Root, Roots};
 use super::clock;
 use super::credentials::{Credentials, CredentialsError, LiveCredentials};
 use super::dial::{DialError, dial_pinned};
@@ -84,13 +84,27 @@ pub async fn join(
     applicant: Applicant,
     sibling: Option<&LiveCredentials>,
 ) -> Result<Joined, JoinError> {
-    if token.role() != role {
-        return Err(JoinError::WrongToken {
-            found: token.role(),
-            needed: role,
-        });
-    }
+    check_role(token, role)?;
     let pinned = dial_pinned(address, token.root(), sibling).await?;
+    let joined = join_through(pinned.channel, token, role, applicant).await?;
+    let got = joined.credentials.identity();
+    if got.cluster != pinned.cluster {
+        return Err(JoinError::Other(got));
+    }
+    Ok(joined)
+}
+
+/// As [`join`], through a manager that is believed already. One that is asked on its own socket vouches for its host.
+///
+/// # Errors
+/// When the token is for another role, or the manager refuses.
+pub async fn join_through(
+    channel: Channel,
+    token: &JoinToken,
+    role: Role,
+    applicant: Applicant,
+) -> Result<Joined, JoinError> {
+    check_role(token, role)?;
     let key = PrivateKey::generate()?;
     let request = wire::IssueCertificateRequest {
         token: token.reveal().to_string(),
@@ -104,13 +118,13 @@ pub async fn join(
         advertise: applicant.advertise,
         clock_ms: clock::now().as_ms(),
     };
-    let answer = wire::ca_client::CaClient::new(pinned.channel)
+    let answer = wire::ca_client::CaClient::new(channel)
         .issue_certificate(request)
         .await?
         .into_inner();
-    let credentials = accept_issued(pinned.root, key, answer.issued.unwrap_or_default())?;
+    let credentials = accept_issued(key, &answer.issued.unwrap_or_default())?;
     let got = credentials.identity();
-    if got.role() != role || got.cluster != pinned.cluster {
+    if got.role() != role {
         return Err(JoinError::Other(got));
     }
     Ok(Joined {
@@ -126,16 +140,33 @@ pub async fn join(
 /// # Errors
 /// When the manager refuses.
 pub async fn renew(channel: Channel, current: &Credentials) -> Result<Joined, JoinError> {
-    let request = wire::RenewCertificateRequest {
+    let mut client = wire::ca_client::CaClient::new(channel);
+    let answer = client.renew_certificate(renewal(current)?).await?;
+    accept_renewal(current, answer.into_inner())
+}
+
+/// The question of [`renew`]. It confirms the roots of `current`, which must be on the disk.
+///
+/// # Errors
+/// When the key cannot sign.
+pub fn renewal(current: &Credentials) -> Result<wire::RenewCertificateRequest, KeyError> {
+    Ok(wire::RenewCertificateRequest {
         csr: current.key().request()?,
         clock_ms: clock::now().as_ms(),
-    };
-    let answer = wire::ca_client::CaClient::new(channel)
-        .renew_certificate(request)
-        .await?
-        .into_inner();
+        roots: current.roots().digest().as_bytes().to_vec(),
+    })
+}
+
+/// What its answer makes of `current`.
+///
+/// # Errors
+/// When the answer is not for that key and cluster.
+pub fn accept_renewal(
+    current: &Credentials,
+    answer: wire::RenewCertificateResponse,
+) -> Result<Joined, JoinError> {
     let key = PrivateKey::from_der(&current.key().to_der())?;
-    let credentials = accept_issued(current.root().clone(), key, answer.issued.unwrap_or_default())?;
+    let credentials = accept_issued(key, &answer.issued.unwrap_or_default())?;
     if credentials.identity().cluster != current.cluster() {
         return Err(JoinError::Other(credentials.identity()));
     }
@@ -146,7 +177,19 @@ pub async fn renew(channel: Channel, current: &Credentials) -> Result<Joined, Jo
     })
 }
 
-fn accept_issued(root: Root, key: PrivateKey, issued: wire::Issued) -> Result<Credentials, JoinError> {
+fn check_role(token: &JoinToken, needed: Role) -> Result<(), JoinError> {
+    match token.role() {
+        found if found == needed => Ok(()),
+        found => Err(JoinError::WrongToken { found, needed }),
+    }
+}
+
+/// Whoever answers has proved to be a manager of the cluster, and says whom to believe from now on.
+fn accept_issued(key: PrivateKey, issued: &wire::Issued) -> Result<Credentials, JoinError> {
     let certificate = Certificate::from_der(&issued.certificate)?;
-    Ok(Credentials::new(root, certificate, key)?)
+    let roots = match Roots::from_pem(&issued.roots)? {
+        Some(roots) => roots,
+        None => Root::from_der(&issued.root)?.into(),
+    };
+    Ok(Credentials::new(roots, certificate, key)?)
 }

@@ -26,7 +26,7 @@ mod verify;
 // On disk. A `Folder` is a host's (or a context's) identity folder: `folder.membership(machine)` says which cluster and
 // node, `folder.credentials(Role::Worker)` loads the agent's `Credentials`, `folder.write_identity(…)` writes them;
 // `machine_digest` binds them to the host.
-pub use certificate::{BACK_DATED_MS, Certificate, MalformedCertificate, Root};
+pub use certificate::{BACK_DATED_MS, Certificate, MalformedCertificate, Root, Roots};
 pub use folder::{FORMAT, Folder, FolderError, Former, MANAGERS_MAX, Membership};
 pub use key::{KeyError, PrivateKey};
 pub use machine::{MACHINE_ID_FILE, machine_digest};
@@ -46,7 +46,7 @@ pub use verify::VerifyError;
 // Joining. `join(addr, &token, Role::Worker, Applicant { … }, sibling).await?` gives credentials, managers and warnings;
 // `renew(channel, &credentials)` gives fresh ones. A manager's place in the Raft group: `ask_for_place`, `give_up_place`.
 #[cfg(feature = "wire")]
-pub use join::{Applicant, JoinError, Joined, join, renew};
+pub use join::{Applicant, JoinError, Joined, accept_renewal, join, join_through, renew, renewal};
 #[cfg(feature = "wire")]
 pub use place::{ask_for_place, give_up_place};
 pub use token::{InvalidToken, JoinToken, SECRET_LEN};

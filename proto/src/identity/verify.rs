@@ -17,7 +17,7 @@ use rustls::{
     SignatureScheme,
 };
 
-use super::certificate::{Certificate, MalformedCertificate, Root};
+use super::certificate::{Certificate, MalformedCertificate, Root, Roots};
 use super::clock::from_unix;
 use super::credentials::{LiveCredentials, provider};
 use super::name::{Expect, Expired, Role};
@@ -32,7 +32,10 @@ pub enum VerifyError {
     #[error(transparent)]
     Malformed(#[from] MalformedCertificate),
     /// Another certificate authority signed it.
-    #[error("the certificate of {0} was not signed by this cluster's certificate authority")]
+    #[error(
+        "the certificate of {0} was not signed by this cluster's certificate authority: it is of another cluster; or, \
+         if the root was rotated, whoever was left out has to join again"
+    )]
     Foreign(String),
     /// The manager's certificate authority is not the one in the join token.
     #[error(
@@ -85,12 +88,12 @@ impl From<VerifyError> for Error {
     }
 }
 
-/// Checks that `root` signed this certificate. Time is left out: it is a fact for the caller.
-pub(super) fn check_chain(root: &Root, der: &CertificateDer<'_>) -> Result<Certificate, VerifyError> {
+/// Checks that one of `believed` signed this certificate. Time is left out: it is a fact for the caller.
+pub(super) fn check_chain(believed: &Roots, der: &CertificateDer<'_>) -> Result<Certificate, VerifyError> {
     let certificate = Certificate::from_der(der)?;
     let mut roots = RootCertStore::empty();
     let foreign = || VerifyError::Foreign(certificate.identity().to_string());
-    roots.add(root.der().clone()).map_err(|_| foreign())?;
+    roots.add_parsable_certificates(believed.certificates());
     let parsed = ParsedCertificate::try_from(der).map_err(|_| MalformedCertificate::Encoding("DER"))?;
     let at = UnixTime::since_unix_epoch(Duration::from_millis(certificate.not_after().as_ms()));
     let algorithms = provider().signature_verification_algorithms.all;
@@ -203,7 +206,7 @@ impl ClientCertVerifier for CallerVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let current = self.live.load();
-        let certificate = check_chain(current.root(), end_entity)?;
+        let certificate = check_chain(current.roots(), end_entity)?;
         check_cluster(&certificate, current.cluster())?;
         check_begun(&certificate, from_unix(now))?;
         Ok(ClientCertVerified::assertion())
@@ -228,7 +231,7 @@ impl ServerCertVerifier for MemberVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let certificate = check_chain(self.live.load().root(), end_entity)?;
+        let certificate = check_chain(self.live.load().roots(), end_entity)?;
         check_expected(&certificate, &self.expect, from_unix(now))?;
         Ok(ServerCertVerified::assertion())
     }
@@ -257,7 +260,7 @@ impl PinnedVerifier {
             .find(|der| Digest::of(der) == self.digest)
             .ok_or_else(wrong)?;
         let root = Root::from_der(root)?;
-        let certificate = check_chain(&root, leaf).map_err(|_| wrong())?;
+        let certificate = check_chain(&root.clone().into(), leaf).map_err(|_| wrong())?;
         check_role(&certificate, Role::Manager)?;
         check_begun(&certificate, now)?;
         check_not_expired(&certificate, now)?;

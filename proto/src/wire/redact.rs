@@ -19,6 +19,8 @@ redacted! {
     RegistryCredential { host, username }
     JoinToken { managers }
     Promote { managers }
+    UnlockKey { warnings }
+    UnlockRequest {}
     BlobChunk {}
     ContentChunk {}
     IssueCertificateRequest { hostname, labels, advertise, clock_ms }

@@ -102,12 +102,7 @@ impl CaService {
                 keeper::forget(group, state, node, now(state));
                 return;
             }
-            let mut node = Node::clone(node);
-            node.plan.role = NodeRole::Worker;
-            node.plan.desired_role = NodeRole::Worker;
-            node.plan.manager = None;
-            node.plan.keys.manager = None;
-            group.put(node);
+            group.put(keeper::demoted(node));
         })
         .await
     }

@@ -5,14 +5,16 @@ use std::time::Instant;
 
 use shoal_core::state::State;
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Caller, Certificate, Identity, Standing, Validity, Who};
+use shoal_proto::identity::{Caller, Identity, Standing, Subject, Validity, Who};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use tonic::Status;
 
 use super::{ATTEMPTS, CaService, is_conflict, managers, now, refused};
-use crate::ca::{Admission, Application, Authority, PublicKey, Refusal, admit, standing};
+use crate::ca::{
+    Admission, Application, Authority, AuthorityError, Held, PublicKey, Refusal, admit, rotation, standing,
+};
 
 impl CaService {
     /// Decides and writes, again when something changed in between; then signs.
@@ -36,8 +38,9 @@ impl CaService {
                     other => other?,
                 }
             }
-            let certificate = sign(&state, &authority, key, &admission.identity)?;
-            return Ok((issued(&certificate, &authority), admission.warnings));
+            // By the state that holds the admission: a rotation may have gone on without waiting for this node.
+            let issued = sign(&self.inner.machine.state(), key, &admission.identity)?;
+            return Ok((issued, admission.warnings));
         }
     }
 
@@ -66,8 +69,13 @@ impl CaService {
         })
     }
 
-    /// The certificate shown, if it may vouch for the host.
+    /// Who vouches for the host: the manager on whose own socket the call came, or the certificate shown, if it may.
     fn voucher(&self, caller: &Caller) -> Result<Option<Identity>, Status> {
+        if let Who::Local { .. } = caller.who {
+            let me = self.inner.identity;
+            let subject = caller.via.map_or(me.subject, Subject::Manager);
+            return Ok(Some(Identity { subject, ..me }));
+        }
         let (Who::Member(identity), Some(key)) = (&caller.who, &caller.key) else {
             return Ok(None);
         };
@@ -129,9 +137,12 @@ impl CaService {
             action: "renewal of a certificate".to_owned(),
         };
         let clock = Timestamp::from_ms(request.clock_ms);
-        let decide = |state: &State, _: &Authority| {
-            crate::ca::renew(state, &identity, key.digest(), clock, now(state))
+        let held = Held {
+            key: key.digest(),
+            roots: request.roots.as_slice().try_into().ok().map(Digest::from_bytes),
         };
+        let decide =
+            |state: &State, _: &Authority| crate::ca::renew(state, &identity, held, clock, now(state));
         let (issued, warnings) = self.carry_out(&cause, &key, decide).await?;
         let managers = managers(&self.inner.machine.state());
         Ok(wire::RenewCertificateResponse {
@@ -146,25 +157,21 @@ fn public_key(csr: &[u8]) -> Result<PublicKey, Status> {
     PublicKey::from_request(csr).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-fn sign(
-    state: &State,
-    authority: &Authority,
-    key: &PublicKey,
-    identity: &Identity,
-) -> Result<Certificate, Status> {
-    let lifetime_ms = state.cluster_spec().certificate_lifetime_ms;
-    let signed = authority.sign(key, identity, now(state), lifetime_ms);
-    signed.map_err(|error| Status::internal(error.to_string()))
-}
-
-fn issued(certificate: &Certificate, authority: &Authority) -> wire::Issued {
-    let identity = certificate.identity();
-    wire::Issued {
+fn sign(state: &State, key: &PublicKey, identity: &Identity) -> Result<wire::Issued, Status> {
+    let broken = |error: AuthorityError| Status::internal(error.to_string());
+    let cluster = state.cluster().ok_or_else(|| refused(&Refusal::NoCluster))?;
+    let authority = Authority::from_state(rotation::signer(cluster, identity.role())).map_err(broken)?;
+    let lifetime_ms = cluster.spec.certificate_lifetime_ms;
+    let certificate = authority
+        .sign(key, identity, now(state), lifetime_ms)
+        .map_err(broken)?;
+    Ok(wire::Issued {
         certificate: certificate.der().to_vec(),
         root: authority.root().der().to_vec(),
         cluster_id: identity.cluster.to_string(),
         subject_id: identity.subject.id().to_string(),
         role: identity.role().to_string(),
         not_after_ms: certificate.not_after().as_ms(),
-    }
+        roots: cluster.roots_pem(),
+    })
 }

@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use shoal_proto::identity::{Caller, Certificate, Credentials, JoinError, PrivateKey, Validity, Who, renew};
+use shoal_proto::identity::{
+    Caller, Credentials, JoinError, Role, Validity, Who, accept_renewal, renew, renewal,
+};
 use shoal_proto::wire;
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{CaService, now};
+use crate::ca::rotation;
 use crate::identity::Renewer;
 
 /// How long a call waits for a leader.
@@ -29,13 +32,20 @@ impl Renewer for CaService {
             via: None,
         };
         let request = wire::RenewCertificateRequest {
-            csr: current.key().request()?,
             clock_ms: now(&self.inner.machine.state()).as_ms(),
+            ..renewal(current)?
         };
         let answer = self.renew_for(&caller, &request).await?;
-        let certificate = Certificate::from_der(&answer.issued.unwrap_or_default().certificate)?;
-        let key = PrivateKey::from_der(&current.key().to_der())?;
-        Ok(Credentials::new(current.root().clone(), certificate, key)?)
+        Ok(accept_renewal(current, answer)?.credentials)
+    }
+
+    fn roots_changed(&self) -> bool {
+        let state = self.inner.machine.state();
+        let node = self.inner.identity.node().and_then(|id| state.node(id));
+        state
+            .cluster()
+            .zip(node)
+            .is_some_and(|(cluster, node)| rotation::is_behind(cluster, node, Role::Manager))
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
 use shoal_core::state::{Group, State};
-use shoal_proto::cluster::{Cluster, ClusterSpec};
+use shoal_proto::cluster::{Cluster, ClusterSpec, Recovery};
 use shoal_proto::identity::{Caller, JoinToken, Role};
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 use shoal_proto::node::NodeState;
@@ -16,8 +16,8 @@ use tonic::{Request, Response, Status};
 use super::{Answer, spare};
 use crate::api::Api;
 use crate::api::read::{Freshness, View};
-use crate::api::write::{Intent, check_version, open};
-use crate::ca::{Authority, kept, open_token, requested_token, reusable_token, rotate_token};
+use crate::api::write::{Intent, Outcome, check_version, open};
+use crate::ca::{Authority, kept, open_token, requested_token, reusable_token, rotate_token, rotation};
 use crate::raft::{Manager, RaftMetrics};
 
 /// A manager heard of within this time is reachable, milliseconds.
@@ -73,11 +73,34 @@ pub(super) async fn status(
         answered_by: api.inner.node.to_string(),
         version: cluster.meta.version,
         spare,
+        autolock: cluster.autolock.key.is_some(),
+        ca: Some(wire::CaStatus {
+            roots: cluster.roots_pem(),
+            rotation: rotation::progress(&view.state).unwrap_or_default(),
+        }),
     };
     Ok(view.answer(message))
 }
 
-fn the_cluster(state: &State) -> Result<&Cluster, Status> {
+/// Writes what `edit` makes of the cluster, if that is something else.
+pub(super) async fn change(
+    api: &Api,
+    intent: &Intent,
+    edit: impl Fn(&mut Cluster) -> Result<(), Status> + Send + Sync,
+) -> Result<Outcome, Status> {
+    let written = api.write(intent, |plan| {
+        let before = the_cluster(plan.state)?;
+        let (mut next, mut group) = (before.clone(), Group::new());
+        edit(&mut next)?;
+        if next != *before {
+            group.put(next);
+        }
+        Ok(group)
+    });
+    written.await
+}
+
+pub(super) fn the_cluster(state: &State) -> Result<&Cluster, Status> {
     let cluster = state.cluster().map(AsRef::as_ref);
     cluster.ok_or_else(|| Status::unavailable("this manager holds no cluster yet"))
 }
@@ -169,7 +192,36 @@ fn warnings(api: &Api, view: &View, managers: &[wire::ManagerStatus]) -> Vec<Str
     warnings.extend(warn::warnings(&view.state));
     warnings.extend(lagging(api, view));
     warnings.extend(api.inner.sessions.warnings());
+    warnings.extend(strays(api, &view.state));
     warnings
+}
+
+fn strays(api: &Api, state: &State) -> impl Iterator<Item = String> {
+    state.nodes().filter_map(|node| {
+        let tasks: Vec<_> = api
+            .inner
+            .sessions
+            .strays(node.id)
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        let way_out = "deploy again what is missing, then `shoal cluster purge` removes them";
+        let (name, tasks) = (node.name(), tasks.join(", "));
+        (!tasks.is_empty())
+            .then(|| format!("node {name} has tasks that only the lost managers knew ({tasks}): {way_out}"))
+    })
+}
+
+pub(super) async fn purge(api: &Api, request: Request<wire::PurgeClusterRequest>) -> Answer<wire::Done> {
+    let (caller, asked) = open(request)?;
+    let intent = Intent::new(&caller, &asked.request_id, "cluster purge".to_owned())?;
+    let outcome = change(api, &intent, |cluster| {
+        let never =
+            || Status::failed_precondition("this cluster was never recovered: there is nothing to purge");
+        *cluster.recovery.as_mut().ok_or_else(never)? = Recovery::Purged;
+        Ok(())
+    });
+    Ok(Response::new(outcome.await?.done()))
 }
 
 /// Nodes that are behind for longer than anything waits for them.
@@ -230,8 +282,11 @@ pub(super) async fn join_token(
             &asked.request_id,
             format!("cluster join-token --rotate {role}"),
         )?;
-        let outcome = api.write(&intent, |plan| rotate(plan.state, role)).await?;
-        outcome.state
+        let outcome = change(api, &intent, |cluster| {
+            rotate_token(cluster, role);
+            Ok(())
+        });
+        outcome.await?.state
     } else {
         api.view(Freshness::Linearizable).await?.state
     };
@@ -283,12 +338,4 @@ fn revealed(api: &Api, token: &JoinToken) -> Response<wire::JoinToken> {
         token: token.reveal().to_string(),
         managers: api.inner.raft.members().addresses(),
     })
-}
-
-fn rotate(state: &State, role: Role) -> Result<Group, Status> {
-    let mut cluster = the_cluster(state)?.clone();
-    rotate_token(&mut cluster, role);
-    let mut group = Group::new();
-    group.put(cluster);
-    Ok(group)
 }

@@ -6,9 +6,9 @@ use shoal_proto::wire::control_server::Control;
 use tonic::{Request, Streaming};
 
 use super::{
-    Answer, Answers, ControlService, cluster, config, content, diagnosis, image_send, measure, network, node,
-    node_remove, rebalance, registry, secret, service, simulate, stack, stack_detail, stack_pull, task,
-    volume, volume_copy, why,
+    Answer, Answers, ControlService, cluster, cluster_keys, config, content, diagnosis, image_send, measure,
+    network, node, node_remove, rebalance, registry, secret, service, simulate, stack, stack_detail,
+    stack_pull, task, volume, volume_copy, why,
 };
 use crate::api::{blob, exec, logs, watch};
 
@@ -33,6 +33,18 @@ impl Control for ControlService {
 
     async fn get_join_token(&self, request: Request<wire::GetJoinTokenRequest>) -> Answer<wire::JoinToken> {
         cluster::join_token(&self.0, request).await
+    }
+
+    async fn autolock(&self, request: Request<wire::AutolockRequest>) -> Answer<wire::UnlockKey> {
+        cluster_keys::autolock(&self.0, request).await
+    }
+
+    async fn rotate_ca(&self, request: Request<wire::RotateCaRequest>) -> Answer<wire::Done> {
+        cluster_keys::rotate_ca(&self.0, request).await
+    }
+
+    async fn purge_cluster(&self, request: Request<wire::PurgeClusterRequest>) -> Answer<wire::Done> {
+        cluster::purge(&self.0, request).await
     }
 
     async fn list_nodes(&self, request: Request<wire::ListRequest>) -> Answer<wire::ListNodesResponse> {

@@ -1,6 +1,7 @@
 //! `shoal.v1.Control`: what operators ask. The door has one line per method; each thing's handlers are in its own file.
 
 mod cluster;
+mod cluster_keys;
 mod config;
 mod content;
 mod content_id;

@@ -1,7 +1,8 @@
 //! What an agent says in a session: replicated states go to the queue, the others to what the leader has seen.
 
-use shoal_core::dispatcher::report::{Obeyed, Verdict, judge};
+use shoal_core::dispatcher::report::{Obeyed, Verdict, is_stray, judge};
 use shoal_core::dispatcher::seen::{EngineVoice, Progress, is_transient};
+use shoal_core::state::State;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::limits::LIST_ENTRIES_MAX;
@@ -127,7 +128,31 @@ impl Inbox {
         };
         let ids: Result<Vec<TaskId>, Invalid> = ids.iter().map(parse).collect();
         let state = self.api.inner.machine.state();
-        Ok(verdicts(&judge(&state, self.node, self.obeyed, &ids?)))
+        Ok(self.judge(&state, &ids?))
+    }
+
+    fn judge(&self, state: &State, unknown: &[TaskId]) -> wire::Verdicts {
+        // An agent asks about each task once in a session.
+        let mut strays = self.api.inner.sessions.strays(self.node);
+        strays.extend(unknown);
+        strays.sort_unstable();
+        strays.dedup();
+        strays.retain(|id| is_stray(state, *id));
+        strays.truncate(LIST_ENTRIES_MAX);
+        self.api
+            .inner
+            .sessions
+            .note_strays(self.node, self.session, strays);
+        verdicts(&judge(state, self.node, self.obeyed, unknown))
+    }
+
+    /// New verdicts on the strays of this node, once an operator has given them up.
+    pub(super) fn purged(&self, state: &State) -> Option<wire::Verdicts> {
+        let strays = self.api.inner.sessions.strays(self.node);
+        strays
+            .iter()
+            .any(|id| !is_stray(state, *id))
+            .then(|| self.judge(state, &strays))
     }
 
     fn engine(&self, report: &wire::EngineReport) {

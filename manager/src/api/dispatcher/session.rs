@@ -9,8 +9,9 @@ use shoal_core::dispatcher::liveness::silence_max_ms;
 use shoal_core::dispatcher::news::News;
 use shoal_core::dispatcher::seen::Seen;
 use shoal_core::state::{Event, Object, State};
+use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, SessionId};
-use shoal_proto::identity::Caller;
+use shoal_proto::identity::{Caller, Role};
 use shoal_proto::wire::{self, session_down::Message};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,6 +23,7 @@ use super::assignments::{complete, increment};
 use super::inbox::Inbox;
 use super::sessions::{Place, Told};
 use crate::api::Api;
+use crate::ca::rotation;
 
 /// Messages that wait for a slow agent.
 const DOWN_MAX: usize = 16;
@@ -148,10 +150,10 @@ fn events_of(entries: &[Arc<[Event]>]) -> impl Iterator<Item = &Event> {
     entries.iter().flat_map(|events| events.iter())
 }
 
-/// Whether a node came, changed or went, as far as anybody knows.
-fn touches_nodes(entries: Option<&[Arc<[Event]>]>) -> bool {
-    let is_node = |event: &Event| matches!(event.object(), Object::Node(_));
-    entries.is_none_or(|entries| events_of(entries).any(is_node))
+/// Whether a node came, changed or went, or the cluster changed, as far as anybody knows.
+fn touches_members(entries: Option<&[Arc<[Event]>]>) -> bool {
+    let counts = |event: &Event| matches!(event.object(), Object::Node(_) | Object::Cluster(_));
+    entries.is_none_or(|entries| events_of(entries).any(counts))
 }
 
 struct Session {
@@ -164,6 +166,8 @@ struct Session {
     /// Everything up to here was looked at.
     upto: u64,
     managers: Vec<String>,
+    /// The roots for which the agent was told to renew.
+    roots: Option<Digest>,
 }
 
 impl Session {
@@ -181,6 +185,7 @@ impl Session {
             set,
             upto,
             managers: Vec::new(),
+            roots: None,
         }
     }
 
@@ -237,6 +242,7 @@ impl Session {
         };
         self.send(Message::Welcome(welcome)).await?;
         self.send_managers().await?;
+        self.send_renew(&state).await?;
         let verdicts = self
             .inbox
             .full_report(hello.reports)
@@ -311,7 +317,7 @@ impl Session {
             return Ok(());
         }
         let entries = since.as_ref().map(|(_, entries)| entries.as_slice());
-        if touches_nodes(entries) {
+        if touches_members(entries) {
             let node = self.inbox.node;
             if state.node(node).is_none() {
                 let message = format!("node {node} was removed from the cluster");
@@ -319,6 +325,10 @@ impl Session {
                 return Err(End::Last(Box::new(removed)));
             }
             self.send_managers().await?;
+            self.send_renew(&state).await?;
+            if let Some(verdicts) = self.inbox.purged(&state) {
+                self.send(Message::Verdicts(verdicts)).await?;
+            }
         }
         self.upto = state.index();
         let Some(message) = self.next_set(&state, entries) else {
@@ -363,6 +373,16 @@ impl Session {
         }
         self.managers.clone_from(&managers);
         self.send(Message::Managers(wire::ManagerList { managers })).await
+    }
+
+    async fn send_renew(&mut self, state: &State) -> Result<(), End> {
+        let both = state.cluster().zip(state.node(self.inbox.node));
+        let behind = both.filter(|(cluster, node)| rotation::is_behind(cluster, node, Role::Worker));
+        let wanted = behind.map(|(cluster, _)| rotation::wanted(cluster));
+        if std::mem::replace(&mut self.roots, wanted) == wanted || wanted.is_none() {
+            return Ok(());
+        }
+        self.send(Message::Renew(wire::Renew {})).await
     }
 
     async fn send(&self, message: Message) -> Result<(), End> {

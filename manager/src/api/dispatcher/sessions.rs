@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use shoal_proto::digest::Digest;
-use shoal_proto::id::{NodeId, SessionId};
+use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::wire;
 use tokio::sync::mpsc;
 use tonic::Status;
@@ -34,6 +34,8 @@ struct Live {
     heard_at: Instant,
     orders: mpsc::Sender<wire::session_down::Message>,
     warnings: Vec<String>,
+    /// Tasks with a container there that were forgotten in a recovery.
+    strays: Vec<TaskId>,
     /// Index of the newest set that was sent.
     sent: u64,
     /// Index up to which that set says all there is to say.
@@ -80,6 +82,7 @@ impl Sessions {
                 heard_at,
                 orders,
                 warnings,
+                strays: Vec::new(),
                 sent: 0,
                 current: 0,
                 carried_out: 0,
@@ -108,6 +111,20 @@ impl Sessions {
         if let Some(live) = self.lock().get_mut(&node).filter(|live| live.session == session) {
             live.warnings = warnings;
         }
+    }
+
+    pub(super) fn note_strays(&self, node: NodeId, session: SessionId, strays: Vec<TaskId>) {
+        if let Some(live) = self.lock().get_mut(&node).filter(|live| live.session == session) {
+            live.strays = strays;
+        }
+    }
+
+    /// Tasks with a container on this node that were forgotten in a recovery.
+    pub(crate) fn strays(&self, node: NodeId) -> Vec<TaskId> {
+        self.lock()
+            .get(&node)
+            .map(|live| live.strays.clone())
+            .unwrap_or_default()
     }
 
     /// A set of this index was sent, or stands unchanged until then. Answers the index up to which the agent has carried

@@ -187,6 +187,7 @@ pub(super) fn node(g: &mut Gen) -> Node {
             keys: NodeKeys {
                 agent: g.maybe(Gen::digest),
                 manager: g.maybe(Gen::digest),
+                ..NodeKeys::default()
             },
             removing_since: g.maybe(Gen::time),
             overlay: g.maybe(|g| OverlayNumber::new(1 + g.below(0x7fff) as u16).unwrap()),

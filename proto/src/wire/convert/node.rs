@@ -99,6 +99,7 @@ impl TryFrom<wire::NodeKeys> for NodeKeys {
         Ok(Self {
             agent: key(keys.agent, "agent")?,
             manager: key(keys.manager, "manager")?,
+            ..Self::default()
         })
     }
 }

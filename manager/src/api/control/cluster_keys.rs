@@ -1,0 +1,78 @@
+//! What guards the cluster: its root and its unlock key. Here they are changed on paper; each daemon follows by itself.
+
+use shoal_proto::cluster::{Autolock, RootRotation};
+use shoal_proto::unlock_key::UnlockKey;
+use shoal_proto::wire::autolock_request::Change;
+use shoal_proto::wire::{self, Invalid};
+use tonic::{Request, Response, Status};
+
+use super::Answer;
+use super::cluster::{change, managers, the_cluster};
+use crate::api::Api;
+use crate::api::read::Freshness;
+use crate::api::write::{Intent, open};
+use crate::ca::Authority;
+
+pub(super) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>) -> Answer<wire::Done> {
+    let (caller, asked) = open(request)?;
+    let intent = Intent::new(&caller, &asked.request_id, "cluster ca --rotate".to_owned())?;
+    let next = Authority::create(api.inner.cluster, api.inner.leader.now());
+    let next = next
+        .map_err(|error| Status::internal(error.to_string()))?
+        .to_state();
+    let outcome = change(api, &intent, |cluster| {
+        cluster
+            .rotation
+            .get_or_insert_with(|| RootRotation::Announced(next.clone()));
+        Ok(())
+    });
+    Ok(Response::new(outcome.await?.done()))
+}
+
+pub(super) async fn autolock(api: &Api, request: Request<wire::AutolockRequest>) -> Answer<wire::UnlockKey> {
+    let (caller, asked) = open(request)?;
+    let how =
+        Change::try_from(asked.change).map_err(|_| Invalid::new("change", "is not known to this manager"))?;
+    let action = match how {
+        Change::None => {
+            let view = api.view(Freshness::Linearizable).await?;
+            return Ok(revealed(&the_cluster(&view.state)?.autolock, Vec::new()));
+        }
+        Change::On => "cluster update --autolock",
+        Change::Off => "cluster update --autolock=false",
+        Change::Rotate => "cluster unlock-key --rotate",
+    };
+    let intent = Intent::new(&caller, &asked.request_id, action.to_owned())?;
+    let state = change(api, &intent, |cluster| turn(&mut cluster.autolock, how))
+        .await?
+        .state;
+    let away = managers(api, &state)
+        .into_iter()
+        .filter(|manager| !manager.reachable);
+    let warnings = away.map(|manager| {
+        format!(
+            "manager {} is not reachable: until it is back, its disk opens as it did before",
+            manager.hostname
+        )
+    });
+    Ok(revealed(&the_cluster(&state)?.autolock, warnings.collect()))
+}
+
+fn turn(lock: &mut Autolock, how: Change) -> Result<(), Status> {
+    lock.key = match (how, &lock.key) {
+        (Change::None, _) | (Change::On, Some(_)) | (Change::Off, None) => return Ok(()),
+        (Change::On, None) | (Change::Rotate, Some(_)) => Some(UnlockKey(rand::random())),
+        (Change::Off, Some(_)) => None,
+        (Change::Rotate, None) => {
+            let words = "there is no unlock key to rotate: `shoal cluster update --autolock` makes one";
+            return Err(Status::failed_precondition(words));
+        }
+    };
+    lock.generation += 1;
+    Ok(())
+}
+
+fn revealed(lock: &Autolock, warnings: Vec<String>) -> Response<wire::UnlockKey> {
+    let key = lock.key.as_ref().map(UnlockKey::reveal).unwrap_or_default();
+    Response::new(wire::UnlockKey { key, warnings })
+}
