@@ -1,6 +1,7 @@
 //! How a service changes: the rules an operator gives, and how far a change has come.
 
 use std::fmt;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,9 @@ pub struct UpdatePolicy {
     /// How long a new task may take until it runs; one that takes longer counts as failed. Zero: as long as it likes.
     #[serde(default = "progress_deadline")]
     pub progress_deadline_ms: u64,
+    /// When it waits for an operator although nothing failed.
+    #[serde(default)]
+    pub pause_after: PauseAfter,
 }
 
 /// How long a new task may take until it runs, where nobody says.
@@ -45,6 +49,7 @@ impl Default for UpdatePolicy {
             max_failure_ratio_ppm: 0,
             order: UpdateOrder::StopFirst,
             progress_deadline_ms: PROGRESS_DEADLINE_MS,
+            pause_after: PauseAfter::Never,
         }
     }
 }
@@ -59,6 +64,42 @@ pub enum FailureAction {
     Continue,
     /// Go back to the revision before. Not valid for a rollback.
     Rollback,
+}
+
+/// When a rollout waits for an operator although nothing failed. It never does after its last batch.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PauseAfter {
+    /// It goes through.
+    #[default]
+    Never,
+    /// Once: the first batch is the canary.
+    FirstBatch,
+    /// Step by step.
+    EachBatch,
+}
+
+impl PauseAfter {
+    /// As files and flags say it.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Never => "never",
+            Self::FirstBatch => "first-batch",
+            Self::EachBatch => "each-batch",
+        }
+    }
+}
+
+impl FromStr for PauseAfter {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let known = [Self::Never, Self::FirstBatch, Self::EachBatch]
+            .into_iter()
+            .find(|one| one.as_str() == text);
+        known
+            .ok_or_else(|| format!("{text:?} is no time to pause; expected first-batch, each-batch or never"))
+    }
 }
 
 /// Which task of a slot goes first.

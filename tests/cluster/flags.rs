@@ -249,6 +249,11 @@ const RICH: &[Row] = &[
         "1s",
         Kept("/Spec/UpdateConfig/Delay", "1000000000"),
     ),
+    (
+        "update-pause-after",
+        "first-batch",
+        Kept("/Spec/UpdateConfig/PauseAfter", "first-batch"),
+    ),
     ("update-monitor", "0s", Kept("/Spec/UpdateConfig/Monitor", "0")),
     (
         "update-progress-deadline",

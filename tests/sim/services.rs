@@ -231,6 +231,7 @@ impl World {
                 UpdateOrder::StopFirst
             },
             progress_deadline_ms: self.pick(&[0, 20_000, 600_000]).unwrap_or_default(),
+            ..UpdatePolicy::default()
         }
     }
 

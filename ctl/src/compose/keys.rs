@@ -221,6 +221,7 @@ const KEYS: &[(&str, Verdict)] = &[
     ("services.*.deploy.update_config.order", Honoured),
     ("services.*.deploy.update_config.parallelism", Honoured),
     ("services.*.deploy.update_config.x-shoal", Honoured),
+    ("services.*.deploy.update_config.x-shoal.pause_after", Honoured),
     (
         "services.*.deploy.update_config.x-shoal.progress_deadline",
         Honoured,

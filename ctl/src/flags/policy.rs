@@ -199,6 +199,16 @@ static UPDATE: &[Flag] = &[
         "How long a new task may take until it runs (10m; 0: for ever)",
         Set(|s, v| duration(&mut s.settings.update.progress_deadline_ms, v)),
     ),
+    Flag::new(
+        "update-pause-after",
+        Both,
+        "first-batch",
+        "Wait for --resume after the first-batch, each-batch or never (never)",
+        Set(|s, v| {
+            s.settings.update.pause_after = v.parse().map_err(anyhow::Error::msg)?;
+            Ok(())
+        }),
+    ),
 ];
 
 static ROLLBACK: &[Flag] = &[

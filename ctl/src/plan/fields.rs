@@ -157,6 +157,7 @@ impl Fields {
             max_failure_ratio_ppm,
             order,
             progress_deadline_ms,
+            pause_after,
         } = policy;
         let action = match failure_action {
             FailureAction::Pause => "pause",
@@ -176,6 +177,7 @@ impl Fields {
         self.one(&format!("{field}.order"), order);
         let deadline = format!("{field}.x-shoal.progress_deadline");
         self.one(&deadline, show_duration(*progress_deadline_ms));
+        self.one(&format!("{field}.x-shoal.pause_after"), pause_after.as_str());
     }
 
     fn restart(&mut self, restart: &RestartPolicy) {

@@ -190,6 +190,7 @@ fn policy(policy: &UpdatePolicy) -> Value {
         "MaxFailureRatio": f64::from(policy.max_failure_ratio_ppm) / 1e6,
         "Order": order,
         "ProgressDeadline": policy.progress_deadline_ms * NS,
+        "PauseAfter": policy.pause_after.as_str(),
     })
 }
 

@@ -278,6 +278,10 @@ fn update_policy(reader: &mut Reader<'_>, deploy: &Section<'_, '_>, key: &str) -
         _ => Err(format!("{text:?} is not a ratio; expected a number from 0 to 1")),
     });
     let ours = reader.section(&section, "x-shoal");
+    let pause_after = ours
+        .as_ref()
+        .filter(|_| !rollback)
+        .and_then(|ours| reader.parsed(ours, "pause_after", str::parse));
     let deadline_ms = ours.and_then(|ours| reader.duration_ms(&ours, "progress_deadline"));
     let value = UpdatePolicy {
         parallelism: reader
@@ -291,6 +295,7 @@ fn update_policy(reader: &mut Reader<'_>, deploy: &Section<'_, '_>, key: &str) -
         max_failure_ratio_ppm: ratio.map_or(default.max_failure_ratio_ppm, |at| at.value),
         order: order.map_or(default.order, |at| at.value),
         progress_deadline_ms: deadline_ms.unwrap_or(default.progress_deadline_ms),
+        pause_after: pause_after.map_or(default.pause_after, |at| at.value),
     };
     Some(At { value, place })
 }

@@ -1,11 +1,13 @@
 //! Rolling updates: which slots may be replaced now, and where the rollout stands. Everything is told from
 //! stored tasks, slots and the rollout itself, so a new leader goes on where the last one was.
 
+mod approval;
 mod deadline;
 mod failure;
 mod in_place;
 mod returns;
 mod settle;
+mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -118,7 +120,7 @@ pub fn plan<'a>(draft: &mut Draft<'_>, scope: &Scope<'a>, slots: &BTreeMap<SlotK
 struct Round<'r, 'a> {
     scope: &'r Scope<'a>,
     slots: &'r BTreeMap<SlotKey, Facts<'a>>,
-    /// Outdated, not begun; those that do not run come first, then those that must leave their node.
+    /// Outdated, not begun, in the order of their turns.
     dirty: Vec<SlotKey>,
     retry: BTreeSet<SlotKey>,
     in_progress: u64,
@@ -169,12 +171,7 @@ impl<'r, 'a> Round<'r, 'a> {
         for facts in slots.values() {
             round.look_at(facts, draft);
         }
-        round.dirty.sort_by_cached_key(|key| {
-            let facts = slots.get(key);
-            let stays = facts.and_then(|facts| facts.main);
-            let stays = stays.is_some_and(|main| scope.standing(main).is_fine());
-            (facts.is_some_and(Facts::is_running), stays, *key)
-        });
+        round.put_in_order();
         round
     }
 
@@ -320,6 +317,12 @@ impl<'r, 'a> Round<'r, 'a> {
         if !self.scope.service.waits_for.is_empty() {
             // Nothing runs yet that could be lost.
             return self.dirty.iter().copied().collect();
+        }
+        if self.needs_approval(draft) {
+            if let Some(rollout) = rollout {
+                self.ask_for_approval(draft, rollout);
+            }
+            return BTreeSet::new();
         }
         let at_once = if policy.parallelism == 0 {
             u64::MAX

@@ -488,6 +488,7 @@ fn policy(policy: &mut UpdatePolicy, key: &str, value: &str) -> bool {
         "parallelism" => policy.parallelism = value.parse().expect("a number"),
         "delay" => policy.delay_ms = duration_ms(value),
         "deadline" => policy.progress_deadline_ms = duration_ms(value),
+        "pause-after" => policy.pause_after = value.parse().expect("a time to pause"),
         "monitor" => policy.monitor_ms = duration_ms(value),
         "ratio" => policy.max_failure_ratio_ppm = (value.parse::<f64>().expect("a share") * 1e6) as u32,
         "order" if value == "start-first" => policy.order = UpdateOrder::StartFirst,

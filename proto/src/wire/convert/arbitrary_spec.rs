@@ -24,7 +24,7 @@ use crate::service::{
 use crate::stack::{ContentSpec, OnFailure, StackSpec};
 use crate::time::Timestamp;
 use crate::tunnel_key::TunnelKey;
-use crate::update::{FailureAction, UpdateOrder, UpdatePolicy};
+use crate::update::{FailureAction, PauseAfter, UpdateOrder, UpdatePolicy};
 
 /// A stream of numbers from one seed.
 pub(super) struct Gen(pub(super) u64);
@@ -355,6 +355,7 @@ fn policy(g: &mut Gen, actions: &[FailureAction]) -> UpdatePolicy {
         max_failure_ratio_ppm: g.below(1_000_001) as u32,
         order: g.one(&[UpdateOrder::StopFirst, UpdateOrder::StartFirst]),
         progress_deadline_ms: g.ms(),
+        pause_after: g.one(&[PauseAfter::Never, PauseAfter::FirstBatch, PauseAfter::EachBatch]),
     }
 }
 

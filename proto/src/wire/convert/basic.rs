@@ -15,7 +15,7 @@ use crate::service::{
 };
 use crate::stack::{OnFailure, OutcomeState};
 use crate::task::{DesiredState, Fault, TaskState};
-use crate::update::{Direction, FailureAction, RolloutState, Steering, UpdateOrder};
+use crate::update::{Direction, FailureAction, PauseAfter, RolloutState, Steering, UpdateOrder};
 use crate::wire;
 
 enums! {
@@ -30,6 +30,7 @@ enums! {
     Fault = Fault { Own, None }
     FailureAction = FailureAction { Pause, Continue, Rollback }
     UpdateOrder = UpdateOrder { StopFirst, StartFirst }
+    PauseAfter = PauseAfter { Never, FirstBatch, EachBatch }
     RestartCondition = RestartCondition { None, OnFailure, Any }
     EndpointMode = EndpointMode { Vip, DnsRoundRobin }
     Protocol = Protocol { Tcp, Udp, Sctp }

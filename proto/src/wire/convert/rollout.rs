@@ -17,6 +17,7 @@ impl From<&UpdatePolicy> for wire::UpdatePolicy {
             max_failure_ratio_ppm: policy.max_failure_ratio_ppm,
             order: wire::UpdateOrder::from(policy.order).into(),
             progress_deadline_ms: Some(policy.progress_deadline_ms),
+            pause_after: wire::PauseAfter::from(policy.pause_after).into(),
         }
     }
 }
@@ -38,6 +39,7 @@ impl TryFrom<wire::UpdatePolicy> for UpdatePolicy {
             max_failure_ratio_ppm: ppm,
             order: enumeration::<wire::UpdateOrder, _>(policy.order, "order")?,
             progress_deadline_ms: duration_ms(deadline_ms, "progress_deadline_ms")?,
+            pause_after: enumeration::<wire::PauseAfter, _>(policy.pause_after, "pause_after")?,
         })
     }
 }

@@ -15,7 +15,7 @@ services:
       resources: {limits: {pids: 20}, reservations: {pids: 10}}
       rollback_config:
         {delay: 3s, failure_action: continue, monitor: 2s, max_failure_ratio: 0.5, x-shoal: {progress_deadline: 0s}}
-      update_config: {x-shoal: {progress_deadline: 30m}}
+      update_config: {x-shoal: {progress_deadline: 30m, pause_after: first-batch}}
 configs:
   c: {content: c, labels: [turn=1]}
   ext: {external: true}

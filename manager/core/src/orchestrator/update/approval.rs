@@ -1,0 +1,46 @@
+//! Rollouts that wait for an operator after a batch: a canary, or a release step by step.
+
+use shoal_proto::reason::Reason;
+use shoal_proto::update::{PauseAfter, Rollout, RolloutState};
+
+use super::super::draft::Draft;
+use super::super::slot::Facts;
+use super::{Round, is_replacement};
+
+impl Round<'_, '_> {
+    /// Whether the one batch that may go without a further word has begun, and there are slots for another.
+    pub(super) fn needs_approval(&self, draft: &Draft<'_>) -> bool {
+        let Some(rollout) = self.scope.rolling().filter(|_| !self.dirty.is_empty()) else {
+            return false;
+        };
+        let since = match (self.scope.policy().pause_after, rollout.resumed_at) {
+            (PauseAfter::Never, _) | (PauseAfter::FirstBatch, Some(_)) => return false,
+            (_, resumed_at) => resumed_at.unwrap_or(rollout.started_at),
+        };
+        let has_begun = |facts: &Facts<'_>| {
+            let slot = draft.slot(self.scope.service.id, facts.key);
+            let mut fresh = facts.all.iter().filter(|task| task.meta.created_at >= since);
+            slot.and_then(|slot| slot.update_failed_at) >= Some(since)
+                || fresh.any(|task| is_replacement(task) && self.scope.is_current(task))
+        };
+        self.slots.values().any(has_begun)
+    }
+
+    /// Pauses once that batch runs and was watched: until then its failures count as any do.
+    pub(super) fn ask_for_approval(&self, draft: &mut Draft<'_>, rollout: &mut Rollout) {
+        if self.in_progress > 0 {
+            return;
+        }
+        if let Some(until) = self.watched_until.filter(|until| *until > draft.now) {
+            return draft.wake_by(until);
+        }
+        let (left, all, name) = (self.dirty.len(), self.slots.len(), &self.scope.service.name);
+        let words =
+            format!("{left} of {all} tasks wait for `shoal service update --resume {name}`, or --abort");
+        rollout.reason_before_pause = rollout.reason.replace(Reason::Operator(words));
+        rollout.state = RolloutState::Paused;
+        rollout.ended_at = Some(draft.now);
+        // The delay between batches passes while the operator looks.
+        rollout.batch_done_at = Some(draft.now);
+    }
+}
