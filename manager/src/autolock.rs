@@ -64,9 +64,10 @@ async fn follow(home: &Home, live: &LiveCredentials, raft: &RaftHandle, wanted: 
     if wanted.generation > before.generation && wanted.key.is_none() {
         home.folder.write_key(&credentials).map_err(io::Error::other)?;
     }
-    raft.rekey(wanted, &credentials.key().to_der()).await?;
+    // The lock holds even where sealing anew has to be tried again.
+    let rekeyed = raft.rekey(wanted, &credentials.key().to_der()).await;
     if raft.autolock().await.key.is_some() {
         home.folder.remove_key(Role::Manager).map_err(io::Error::other)?;
     }
-    Ok(())
+    rekeyed
 }

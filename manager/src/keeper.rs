@@ -99,7 +99,8 @@ async fn look_at_node(
         .as_ref()
         .map(|manager| manager.raft_id)
         .or(member);
-    if let Some(number) = number
+    // And one whose join failed has left its key behind.
+    if (number.is_some() || node.plan.keys.manager.is_some())
         && (node.plan.desired_role == Role::Worker || is_drained(state, node))
     {
         return demote(leader, raft, node, number).await;
@@ -176,8 +177,17 @@ fn is_drained(state: &State, node: &Node) -> bool {
 }
 
 /// Out of Raft first, then out of the plan: the role says manager exactly while it is a member.
-async fn demote(leader: &LeaderHandle, raft: &RaftHandle, node: &Node, raft_id: u64) -> Result<(), String> {
-    match raft.remove_manager(raft_id).await {
+async fn demote(
+    leader: &LeaderHandle,
+    raft: &RaftHandle,
+    node: &Node,
+    raft_id: Option<u64>,
+) -> Result<(), String> {
+    let removed = match raft_id {
+        Some(raft_id) => raft.remove_manager(raft_id).await,
+        None => Ok(()),
+    };
+    match removed {
         Ok(()) | Err(MembershipError::Unknown(_)) => {}
         // The leadership was handed over, or the quorum would be lost: the next look tells.
         Err(error) => return Err(format!("node {} is not demoted: {error}", node.id)),

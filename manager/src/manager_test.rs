@@ -432,3 +432,18 @@ async fn a_new_root_waits_for_each_node_in_each_stage_and_then_the_old_one_admit
         .unwrap();
     house.manager.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_demotion_takes_away_the_key_of_a_manager_that_never_entered_the_group() {
+    let house = House::found().await;
+    let never = house
+        .join(&house.token(Role::Manager), Role::Manager)
+        .await
+        .unwrap();
+    let id = never.identity().node().unwrap();
+    let plan = || house.manager.machine.state().node(id).unwrap().plan.clone();
+    eventually("its number, which changes its node", || plan().overlay.is_some()).await;
+    house.demote(id).await;
+    eventually("its key is gone", || plan().keys.manager.is_none()).await;
+    house.manager.stop().await;
+}

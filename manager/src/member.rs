@@ -310,11 +310,14 @@ fn keep_addresses(daemon: &Daemon, manager: &Manager) -> Membership {
 async fn watch_fate(daemon: &Daemon, manager: &Manager) -> Fate {
     let mut asked = Instant::now();
     let mut managers = Vec::new();
+    // One that catches up passes through times in which its node had another manager, or none.
+    let mut caught_up = manager.raft.has_group();
     loop {
         match manager.standing() {
             Standing::Removed => return Fate::Removed,
-            Standing::Superseded => return Fate::Demoted,
-            Standing::Current | Standing::Unknown => {}
+            Standing::Superseded if caught_up => return Fate::Demoted,
+            Standing::Current => caught_up = true,
+            Standing::Superseded | Standing::Unknown => {}
         }
         let newest = manager.managers();
         if !newest.is_empty() && newest != managers {

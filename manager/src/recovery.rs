@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use shoal_core::state::{Group, State};
 use shoal_proto::cluster::{Cluster, Recovery};
@@ -14,6 +15,10 @@ use shoal_proto::time::Timestamp;
 
 use crate::keeper::demoted;
 use crate::raft::{self, RaftHandle};
+
+/// How long each other manager may take to answer, and the wait between two greetings.
+const PATIENCE: Duration = Duration::from_secs(5);
+const GREET_AGAIN: Duration = Duration::from_millis(200);
 
 /// What a recovery on this manager would do.
 pub(crate) struct Plan {
@@ -34,13 +39,19 @@ pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<Plan, Strin
         "this manager would go on alone with what it has, up to entry {entry}, and demote:"
     )];
     let mut in_touch = 1;
-    for other in voters.iter().filter(|voter| **voter != survivor) {
-        let answers = raft.greet(other).await;
+    let others = voters.iter().filter(|voter| **voter != survivor);
+    let asked: Vec<_> = others.clone().map(|other| is_there(raft, other)).collect();
+    for (other, answers) in others.zip(futures::future::join_all(asked).await) {
         in_touch += usize::from(answers);
         let node = other.node.parse().ok().and_then(|id| state.node(id));
         let name = node.map_or(other.node.as_str().into(), |node| node.name());
         let how = if answers {
             "answers: ask there, too, and recover where the entry is highest"
+        } else if state
+            .cluster()
+            .is_some_and(|cluster| cluster.autolock.key.is_some())
+        {
+            "does not answer, and may only wait for `shoal-manager unlock`"
         } else {
             "does not answer"
         };
@@ -61,6 +72,16 @@ pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<Plan, Strin
         survivor,
         words: lines.join("\n"),
     })
+}
+
+/// One greeting that is lost must not make two clusters.
+async fn is_there(raft: &RaftHandle, other: &raft::Manager) -> bool {
+    let greeted = async {
+        while !raft.greet(other).await {
+            tokio::time::sleep(GREET_AGAIN).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, greeted).await.is_ok()
 }
 
 /// Writes the order down.

@@ -47,6 +47,9 @@ pub struct Cluster {
     /// What is left to do since one manager went on alone, if one ever did.
     #[serde(default)]
     pub recovery: Option<Recovery>,
+    /// The operators whom the last rotation of the root shut out.
+    #[serde(default)]
+    pub shut_out: Option<ShutOut>,
 }
 
 impl Cluster {
@@ -68,6 +71,7 @@ impl Cluster {
             rotation: None,
             autolock: Autolock::default(),
             recovery: None,
+            shut_out: None,
         }
     }
 
@@ -93,6 +97,15 @@ pub enum RootRotation {
         /// The old root, PEM. Its key is gone.
         certificate_pem: String,
     },
+}
+
+/// Operators who are refused although their root is still believed, or was when their connection was made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShutOut {
+    /// All who were admitted before this.
+    pub before: Timestamp,
+    /// But the one who asked for it: SHA-256 of that public key.
+    pub but: Option<Digest>,
 }
 
 /// Whether managers need a key to start.

@@ -75,6 +75,7 @@ fn a_new_root_waits_for_a_host_that_is_away_and_restarts_no_task() -> Result<()>
         4,
         "h3: it goes on when they are back",
     )?;
+    refuses(first, &at("stolen", "cluster ca"), 1, "has ended; join again")?;
     restart(first, "running")?;
     first.wait_sh(
         "the others to be done",

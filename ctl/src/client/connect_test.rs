@@ -86,6 +86,7 @@ impl Ca for Manager {
         Ok(Response::new(wire::RenewCertificateResponse {
             issued: Some(wire::Issued {
                 certificate: fresh.certificate().der().to_vec(),
+                roots: fresh.roots().to_pem(),
                 ..wire::Issued::default()
             }),
             managers: owned(&["10.0.0.1:4600", "10.0.0.2:4600"]),

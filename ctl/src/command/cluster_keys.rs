@@ -94,6 +94,9 @@ pub(super) async fn unlock_key(session: &Session, args: UnlockKeyArgs) -> anyhow
     } else {
         to_keep(&key)
     });
+    if args.rotate && !args.quiet {
+        say("Keep the key before, too, until each manager has been unlocked with this one.\n");
+    }
     super::warn(&warnings);
     Ok(Exit::Done)
 }

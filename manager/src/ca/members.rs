@@ -9,13 +9,19 @@ use shoal_proto::identity::{Identity, Members, Standing, Subject};
 
 /// The standing of `identity`, who showed the key with this digest.
 ///
-/// Operators are believed by their certificate: the state holds no operators.
+/// Operators are believed by their certificate, until a rotation of the root begins: the state holds no operators.
 #[must_use]
 pub fn standing(state: &State, identity: &Identity, key: &Digest) -> Standing {
     let Some(cluster) = state.cluster() else {
         return Standing::Unknown;
     };
     if cluster.id != identity.cluster {
+        return Standing::Removed;
+    }
+    if let (Subject::Operator(id), Some(shut_out)) = (identity.subject, cluster.shut_out)
+        && id.created_at() < shut_out.before
+        && shut_out.but != Some(*key)
+    {
         return Standing::Removed;
     }
     let Some(id) = identity.node() else {

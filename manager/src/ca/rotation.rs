@@ -4,7 +4,7 @@
 //! check, and a node that is away holds the rotation up rather than lose its cluster.
 
 use shoal_core::state::State;
-use shoal_proto::cluster::{Cluster, RootCa, RootRotation};
+use shoal_proto::cluster::{Cluster, RootCa, RootRotation, ShutOut};
 use shoal_proto::digest::Digest;
 use shoal_proto::identity::Role;
 use shoal_proto::node::Node;
@@ -13,6 +13,19 @@ use super::token::rotate_token;
 
 /// Nodes that are named where more are waited for.
 const NAMED_MAX: usize = 5;
+
+/// Announces `next`, unless a rotation is under way. Tokens and operators end now: later they could still be exchanged for
+/// certificates of the new root.
+pub fn begin(cluster: &mut Cluster, next: RootCa, shut_out: ShutOut) {
+    if cluster.rotation.is_some() {
+        return;
+    }
+    cluster.rotation = Some(RootRotation::Announced(next));
+    cluster.shut_out = Some(shut_out);
+    for role in [Role::Worker, Role::Manager, Role::Operator] {
+        rotate_token(cluster, role);
+    }
+}
 
 /// Digest of the roots that every daemon is to hold.
 #[must_use]
@@ -54,13 +67,7 @@ pub fn advance(state: &State) -> Option<Cluster> {
             let certificate_pem = std::mem::replace(&mut next.ca, new.clone()).certificate_pem;
             Some(RootRotation::Retiring { certificate_pem })
         }
-        RootRotation::Retiring { .. } => {
-            // Until now a certificate of the old root could ask for the tokens of the new one.
-            for role in [Role::Worker, Role::Manager, Role::Operator] {
-                rotate_token(&mut next, role);
-            }
-            None
-        }
+        RootRotation::Retiring { .. } => None,
     };
     Some(next)
 }

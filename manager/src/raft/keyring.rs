@@ -34,8 +34,8 @@ struct Content {
     /// Of the cluster's autolock.
     generation: u64,
     key: Key,
-    /// The key before, until nothing on the disk needs it.
-    retiring: Option<Key>,
+    /// The keys before, until nothing on the disk needs them.
+    retiring: Vec<Key>,
     deposit: Vec<u8>,
 }
 
@@ -44,7 +44,7 @@ impl Content {
         Content {
             generation: 0,
             key,
-            retiring: None,
+            retiring: Vec::new(),
             deposit: Vec::new(),
         }
     }
@@ -100,20 +100,18 @@ impl Keyring {
 
     /// Opens what any of its keys sealed.
     pub(super) fn sealer(&self) -> Sealer {
-        let Some(retiring) = &self.content.retiring else {
-            return Sealer::new(&self.content.key);
-        };
-        let sealer = Sealer::new(retiring);
-        sealer.turn_to(&self.content.key);
+        let mut keys = self.content.retiring.iter().chain([&self.content.key]);
+        let sealer = Sealer::new(keys.next().expect("there is a current key"));
+        keys.for_each(|key| sealer.turn_to(key));
         sealer
     }
 
-    /// Whether records may still need the key before.
+    /// Whether records may still need a key from before.
     pub(super) const fn is_rotating(&self) -> bool {
-        self.content.retiring.is_some()
+        !self.content.retiring.is_empty()
     }
 
-    /// Takes another lock and a new key, with which `sealer` seals once it is durable. No rotation may be under way.
+    /// Takes another lock and a new key, with which `sealer` seals once it is durable.
     pub(super) fn rotate(
         &mut self,
         lock: &Autolock,
@@ -123,7 +121,7 @@ impl Keyring {
         let next = Content {
             generation: lock.generation,
             key: rand::random(),
-            retiring: Some(self.content.key),
+            retiring: [self.content.retiring.as_slice(), &[self.content.key]].concat(),
             deposit: lock.key.as_ref().map(|_| deposit.to_vec()).unwrap_or_default(),
         };
         write(&self.path, &next, lock.key.as_ref())?;
@@ -132,10 +130,10 @@ impl Keyring {
         Ok(())
     }
 
-    /// Forgets the key before.
+    /// Forgets the keys before.
     pub(super) fn retire(&mut self) -> Result<(), SealError> {
         let mut next = self.content.clone();
-        next.retiring = None;
+        next.retiring.zeroize();
         write(&self.path, &next, self.unlock.as_ref())?;
         self.content = next;
         Ok(())

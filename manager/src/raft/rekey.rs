@@ -7,7 +7,6 @@ use std::io;
 use shoal_proto::cluster::Autolock;
 
 use super::handle::RaftHandle;
-use super::keyring::Keyring;
 
 impl RaftHandle {
     /// How the disk is locked.
@@ -22,16 +21,11 @@ impl RaftHandle {
     /// When the disk says no. The call may be repeated.
     pub async fn rekey(&self, lock: &Autolock, deposit: &[u8]) -> io::Result<()> {
         let mut keyring = self.inner.keyring.lock().await;
-        self.finish_rotation(&mut keyring).await?;
         if lock.generation > keyring.autolock().generation {
             keyring
                 .rotate(lock, deposit, self.inner.log.sealer())
                 .map_err(io::Error::other)?;
         }
-        self.finish_rotation(&mut keyring).await
-    }
-
-    async fn finish_rotation(&self, keyring: &mut Keyring) -> io::Result<()> {
         if !keyring.is_rotating() {
             return Ok(());
         }

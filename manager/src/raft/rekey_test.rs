@@ -80,9 +80,9 @@ async fn a_rotation_that_was_cut_off_is_finished_and_the_old_key_opens_nothing()
         .unwrap();
     group.write("under the new key").await;
     assert_eq!(restart(&mut group, lock(1).key).await.unwrap(), 71);
-    group.hosts[0].raft().rekey(&lock(1), b"").await.unwrap();
+    group.hosts[0].raft().rekey(&lock(2), b"").await.unwrap();
     assert!(!group.hosts[0].raft().inner.keyring.lock().await.is_rotating());
-    assert_eq!(restart(&mut group, lock(1).key).await.unwrap(), 71);
+    assert_eq!(restart(&mut group, lock(2).key).await.unwrap(), 71);
     fs::write(&path, old_file).unwrap();
     let refused = restart(&mut group, None).await.unwrap_err();
     assert!(refused.to_string().contains("another key"), "{refused}");

@@ -12,6 +12,7 @@ use shoal_proto::wire;
 use tonic::Status;
 
 use super::{ATTEMPTS, CaService, is_conflict, managers, now, refused};
+use crate::api::fault;
 use crate::ca::{
     Admission, Application, Authority, AuthorityError, Held, PublicKey, Refusal, admit, rotation, standing,
 };
@@ -29,7 +30,14 @@ impl CaService {
             let state = self.inner.machine.state();
             let authority = Self::authority(&state)?;
             let admission = decide(&state, &authority).map_err(|refusal| refused(&refusal))?;
-            if !admission.group.is_empty() {
+            if admission.group.is_empty() {
+                // A leader that was replaced unawares would hand out the roots of yesterday.
+                self.inner
+                    .raft
+                    .read_barrier()
+                    .await
+                    .map_err(|error| fault::read(&error))?;
+            } else {
                 match self.propose(cause, admission.group).await {
                     Err(status) if is_conflict(&status) && attempt < ATTEMPTS => {
                         attempt += 1;

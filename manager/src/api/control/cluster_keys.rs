@@ -1,6 +1,6 @@
 //! What guards the cluster: its root and its unlock key. Here they are changed on paper; each daemon follows by itself.
 
-use shoal_proto::cluster::{Autolock, RootRotation};
+use shoal_proto::cluster::{Autolock, ShutOut};
 use shoal_proto::unlock_key::UnlockKey;
 use shoal_proto::wire::autolock_request::Change;
 use shoal_proto::wire::{self, Invalid};
@@ -11,7 +11,8 @@ use super::cluster::{change, managers, the_cluster};
 use crate::api::Api;
 use crate::api::read::Freshness;
 use crate::api::write::{Intent, open};
-use crate::ca::Authority;
+use crate::ca::{Authority, rotation};
+use crate::clock::system_now;
 
 pub(super) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>) -> Answer<wire::Done> {
     let (caller, asked) = open(request)?;
@@ -20,10 +21,12 @@ pub(super) async fn rotate_ca(api: &Api, request: Request<wire::RotateCaRequest>
     let next = next
         .map_err(|error| Status::internal(error.to_string()))?
         .to_state();
+    let shut_out = ShutOut {
+        before: system_now().max(api.inner.leader.now()),
+        but: caller.key,
+    };
     let outcome = change(api, &intent, |cluster| {
-        cluster
-            .rotation
-            .get_or_insert_with(|| RootRotation::Announced(next.clone()));
+        rotation::begin(cluster, next.clone(), shut_out);
         Ok(())
     });
     Ok(Response::new(outcome.await?.done()))
