@@ -142,6 +142,21 @@ pub struct Rollout {
     /// Why new tasks take the places of old ones, although its order is start-first: what stands in the way of two at once.
     #[serde(default)]
     pub stop_first: Option<Reason>,
+    /// Where it stands with the operator, if its rules pause it after a batch.
+    #[serde(default)]
+    pub approval: Approval,
+}
+
+/// An operator's word on a batch that has run. No other way of going on counts as that.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Approval {
+    /// None was asked for yet.
+    #[default]
+    NotAsked,
+    /// The rollout is paused for it, and in no trouble.
+    Awaited,
+    /// It was last given then.
+    Given(Timestamp),
 }
 
 /// Whether a rollout leads to a new revision or back to an older one's content.

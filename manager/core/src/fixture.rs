@@ -16,7 +16,7 @@ use shoal_proto::service::{
 };
 use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Direction, Rollout, RolloutState};
+use shoal_proto::update::{Approval, Direction, Rollout, RolloutState};
 
 use crate::allocator::subnet;
 use crate::ids::IdSource;
@@ -391,6 +391,7 @@ impl Fixture {
                 reason: None,
                 reason_before_pause: None,
                 resumed_at: None,
+                approval: Approval::NotAsked,
                 stop_first: None,
             });
         });

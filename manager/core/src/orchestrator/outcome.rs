@@ -9,7 +9,7 @@ use shoal_proto::service::{Service, Slot};
 use shoal_proto::stack::StackRevision;
 use shoal_proto::task::{Task, TaskState};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Direction, Rollout, RolloutState};
+use shoal_proto::update::{Approval, Direction, Rollout, RolloutState};
 
 use super::depends::{self, fill_slots, given_up, is_as_asked, is_so};
 use super::scope::Scope;
@@ -77,7 +77,9 @@ fn judge_one(
         }
         match rollout.state {
             RolloutState::Completed => {}
-            RolloutState::Paused if !of_this => return Verdict::Converged,
+            RolloutState::Paused if !of_this && rollout.approval != Approval::Awaited => {
+                return Verdict::Converged;
+            }
             RolloutState::Running | RolloutState::Paused => return Verdict::Going,
         }
     }

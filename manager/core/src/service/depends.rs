@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use shoal_proto::dependency::{DEPENDENCIES_MAX, Dependency};
 use shoal_proto::service::{Service, ServiceSettings, ServiceSpec};
-use shoal_proto::update::RolloutState;
+use shoal_proto::update::{Approval, RolloutState};
 
 use crate::state::{State, fold_name};
 
@@ -85,10 +85,9 @@ pub(super) fn of_update(state: &State, before: &Service, settings: &ServiceSetti
     let changes = |one: &Dependency| {
         let other = live(state, &one.service);
         other.is_some_and(|other| {
-            let rolls = other
-                .rollout
-                .as_ref()
-                .is_some_and(|rollout| rollout.state == RolloutState::Running);
+            let rolls = other.rollout.as_ref().is_some_and(|rollout| {
+                rollout.state == RolloutState::Running || rollout.approval == Approval::Awaited
+            });
             // One that never ran everywhere is still on its way; one that did and is ill now is no reason to wait.
             rolls || !other.waits_for.is_empty() || other.good_revision.is_none()
         })

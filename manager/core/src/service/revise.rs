@@ -9,7 +9,7 @@ use shoal_proto::object::Meta;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Revision, Service, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Direction, Rollout, RolloutState};
+use shoal_proto::update::{Approval, Direction, Rollout, RolloutState};
 
 use super::depends;
 use super::job;
@@ -385,6 +385,7 @@ fn rollout(direction: Direction, from: RevisionId, to: RevisionId, now: Timestam
         reason: None,
         reason_before_pause: None,
         resumed_at: None,
+        approval: Approval::NotAsked,
         stop_first: None,
     }
 }

@@ -6,7 +6,7 @@ use shoal_proto::id::ServiceId;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Revision, Service, TaskTemplate};
 use shoal_proto::time::Timestamp;
-use shoal_proto::update::{Direction, Rollout, RolloutState, Steering};
+use shoal_proto::update::{Approval, Direction, Rollout, RolloutState, Steering};
 
 use super::Planned;
 use super::revise::{Leaves, Request, ReviseError, finish, go_back, live};
@@ -118,6 +118,10 @@ fn on(rollout: &Rollout, now: Timestamp) -> Rollout {
         reason: rollout.reason_before_pause.clone(),
         reason_before_pause: None,
         resumed_at: Some(now),
+        approval: match rollout.approval {
+            Approval::Awaited => Approval::Given(now),
+            other => other,
+        },
         ..rollout.clone()
     }
 }

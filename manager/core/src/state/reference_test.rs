@@ -6,7 +6,7 @@ use shoal_proto::secret::Secret;
 use shoal_proto::service::{Mode, TaskTemplate};
 use shoal_proto::stack::{Stack, StackRevision};
 use shoal_proto::task::TaskState;
-use shoal_proto::update::{Direction, Rollout, RolloutState};
+use shoal_proto::update::{Approval, Direction, Rollout, RolloutState};
 use shoal_proto::volume::Volume;
 
 use crate::fixture::{Fixture, data};
@@ -101,6 +101,7 @@ fn a_rotated_secret_may_go_once_the_rollout_is_complete_and_its_tasks_ended() {
         reason: None,
         reason_before_pause: None,
         resumed_at: None,
+        approval: Approval::NotAsked,
         stop_first: None,
     };
     fixture.edit_service(web, |web| {

@@ -25,7 +25,7 @@ use crate::stack::{Outcome, OutcomeState, Stack, StackRevision};
 use crate::subnet::Subnet;
 use crate::task::{DesiredState, Fault, Leaving, Task, TaskPlan, TaskState, TaskStatus};
 use crate::time::Timestamp;
-use crate::update::{Direction, Rollout, RolloutState};
+use crate::update::{Approval, Direction, Rollout, RolloutState};
 use crate::volume::Volume;
 
 impl Gen {
@@ -280,6 +280,9 @@ fn rollout(g: &mut Gen) -> Rollout {
         reason: g.maybe(reason),
         reason_before_pause: g.maybe(reason),
         resumed_at: g.maybe(Gen::time),
+        approval: g
+            .maybe(Gen::time)
+            .map_or(g.one(&[Approval::NotAsked, Approval::Awaited]), Approval::Given),
         stop_first: g.maybe(reason),
     }
 }

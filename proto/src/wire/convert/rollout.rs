@@ -4,7 +4,7 @@ use super::Invalid;
 use super::checks::{duration_ms, enumeration, id, optional, optional_time};
 use crate::service::RestartPolicy;
 use crate::time::Timestamp;
-use crate::update::{PROGRESS_DEADLINE_MS, Rollout, UpdatePolicy};
+use crate::update::{Approval, PROGRESS_DEADLINE_MS, Rollout, UpdatePolicy};
 use crate::wire;
 
 impl From<&UpdatePolicy> for wire::UpdatePolicy {
@@ -80,6 +80,11 @@ impl From<&Rollout> for wire::Rollout {
             failed_slots: rollout.failed_slots,
             reason: rollout.reason.as_ref().map(Into::into),
             reason_before_pause: rollout.reason_before_pause.as_ref().map(Into::into),
+            awaits_approval: rollout.approval == Approval::Awaited,
+            approved_at_ms: match rollout.approval {
+                Approval::Given(at) => Some(at.as_ms()),
+                Approval::NotAsked | Approval::Awaited => None,
+            },
             resumed_at_ms: rollout.resumed_at.map(Timestamp::as_ms),
             stop_first: rollout.stop_first.as_ref().map(Into::into),
         }
@@ -100,6 +105,10 @@ impl TryFrom<wire::Rollout> for Rollout {
             failed_slots: rollout.failed_slots,
             reason: optional(rollout.reason, "reason")?,
             reason_before_pause: optional(rollout.reason_before_pause, "reason_before_pause")?,
+            approval: match optional_time(rollout.approved_at_ms) {
+                _ if rollout.awaits_approval => Approval::Awaited,
+                at => at.map_or(Approval::NotAsked, Approval::Given),
+            },
             resumed_at: optional_time(rollout.resumed_at_ms),
             stop_first: optional(rollout.stop_first, "stop_first")?,
         })

@@ -1,7 +1,7 @@
 //! Rollouts that wait for an operator after a batch: a canary, or a release step by step.
 
 use shoal_proto::reason::Reason;
-use shoal_proto::update::{PauseAfter, Rollout, RolloutState};
+use shoal_proto::update::{Approval, PauseAfter, Rollout, RolloutState};
 
 use super::super::draft::Draft;
 use super::super::slot::Facts;
@@ -13,9 +13,10 @@ impl Round<'_, '_> {
         let Some(rollout) = self.scope.rolling().filter(|_| !self.dirty.is_empty()) else {
             return false;
         };
-        let since = match (self.scope.policy().pause_after, rollout.resumed_at) {
-            (PauseAfter::Never, _) | (PauseAfter::FirstBatch, Some(_)) => return false,
-            (_, resumed_at) => resumed_at.unwrap_or(rollout.started_at),
+        let since = match (self.scope.policy().pause_after, rollout.approval) {
+            (PauseAfter::Never, _) | (PauseAfter::FirstBatch, Approval::Given(_)) => return false,
+            (_, Approval::Given(at)) => at.max(rollout.started_at),
+            (_, Approval::NotAsked | Approval::Awaited) => rollout.started_at,
         };
         let has_begun = |facts: &Facts<'_>| {
             let slot = draft.slot(self.scope.service.id, facts.key);
@@ -39,6 +40,7 @@ impl Round<'_, '_> {
             format!("{left} of {all} tasks wait for `shoal service update --resume {name}`, or --abort");
         rollout.reason_before_pause = rollout.reason.replace(Reason::Operator(words));
         rollout.state = RolloutState::Paused;
+        rollout.approval = Approval::Awaited;
         rollout.ended_at = Some(draft.now);
         // The delay between batches passes while the operator looks.
         rollout.batch_done_at = Some(draft.now);

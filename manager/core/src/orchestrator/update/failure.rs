@@ -7,7 +7,7 @@ use shoal_proto::id::RevisionId;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Revision, Service, TaskTemplate};
 use shoal_proto::task::Fault;
-use shoal_proto::update::{Direction, FailureAction, Rollout, RolloutState};
+use shoal_proto::update::{Approval, Direction, FailureAction, Rollout, RolloutState};
 
 use super::super::draft::Draft;
 use super::super::restart;
@@ -103,6 +103,7 @@ fn turn_back(
         reason: Some(reason.clone()),
         reason_before_pause: None,
         resumed_at: None,
+        approval: Approval::NotAsked,
         stop_first: None,
     })
 }
