@@ -70,18 +70,36 @@ impl Draft<'_> {
             if let Some(node) = lost.into_iter().flatten().next() {
                 group.rely_on_status(node);
             }
+            if let Some(node) = self.drained_from(task) {
+                group.rely_on(node.clone());
+            }
         }
     }
 
     /// The node whose loss is why a task is given up in this step: if it comes back first, it is not.
     fn lost_to(&self, task: &Task) -> Option<&Arc<Node>> {
-        let Reason::NodeDown(node) = task.plan.stop_reason.as_deref()? else {
-            return None;
-        };
-        let before = self.state.task(task.id)?;
+        match self.stopped_now(task)? {
+            Reason::NodeDown(node) => self.state.node(*node),
+            _ => None,
+        }
+    }
+
+    /// The node whose drain is why a task stops in this step: if that is taken back first, it does not.
+    fn drained_from(&self, task: &Task) -> Option<&Arc<Node>> {
+        match self.stopped_now(task)? {
+            Reason::NodeDrained(node) => self.state.node(*node),
+            _ => None,
+        }
+    }
+
+    fn stopped_now<'t>(&self, task: &'t Task) -> Option<&'t Reason> {
+        let reason = task.plan.stop_reason.as_deref()?;
         self.state
-            .node(*node)
-            .filter(|_| before.plan.stop_reason.is_none())
+            .task(task.id)?
+            .plan
+            .stop_reason
+            .is_none()
+            .then_some(reason)
     }
 
     /// The lost node of a predecessor that is not waited for any longer: if it comes back first, it is.
