@@ -123,11 +123,13 @@ pub(super) fn answers(state: &State, task: &Task) -> bool {
 
 /// The last that gets connections keeps them until it stops: refusing them earlier would help nobody.
 fn another_takes_over(draft: &Draft<'_>, task: &Task) -> bool {
+    // One that is marked, and that nobody has asked to go in this step, may get connections again at its end.
+    let stays = |other: &Task| would_take_connections(other) && !draft.leaves.contains(&other.id);
     let others = draft.state.tasks_of_service(task.plan.service);
     others
         .filter(|other| other.id != task.id)
         .filter_map(|other| draft.task(other.id))
-        .any(|other| takes_connections(other) && answers(draft.state, other))
+        .any(|other| stays(other) && answers(draft.state, other))
 }
 
 /// Who has not said that they know of the mark; it is known from its entry in the log on.
