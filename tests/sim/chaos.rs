@@ -71,10 +71,13 @@ impl World {
     /// A cluster with so many hosts: the managers have a leader, and all agents are on their way.
     fn found(&mut self, hosts: usize) {
         let now = self.clock();
-        let cluster = Cluster {
+        let mut cluster = Cluster {
             last_raft_id: MANAGERS as u64,
             ..Cluster::founded(self.ids.cluster(now), 1, RootCa::default())
         };
+        if self.mishap(30) {
+            cluster.spec.evictions_per_minute = 8;
+        }
         let id = cluster.id;
         let mut group = Group::new();
         let ingress = subnet::ingress(&cluster.spec).expect("a pool");
@@ -99,10 +102,13 @@ impl World {
         let id = self.ids.node(now);
         self.agents.push(Agent::new(cluster, id, &format!("h{}", at + 1)));
         let zone = ZONES[at % ZONES.len()].to_owned();
-        let plan = NodePlan {
+        let mut plan = NodePlan {
             labels: BTreeMap::from([("zone".to_owned(), zone)]),
             ..NodePlan::default()
         };
+        if self.mishap(20) {
+            plan.reserved.memory_bytes = 1 << 28;
+        }
         Node {
             id,
             meta: Meta::default(),

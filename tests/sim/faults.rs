@@ -35,6 +35,7 @@ listed! {
         HooksFail = "hooks fail everywhere",
         EngineSlow = "an engine is slow",
         CallStorm = "many calls are planned on one old state",
+        ClusterSplit = "half of the hosts are cut off",
     }
 }
 
@@ -74,7 +75,11 @@ impl World {
             Fault::ManagerCrashes => self.crash_manager(),
             Fault::AgentCrashes => self.crash_agent(agent),
             Fault::PowerLost => self.power_off(agent),
-            Fault::LinkCut => self.cut(agent),
+            Fault::LinkCut => {
+                let back = self.between(500, 25_000);
+                self.cut(agent, back);
+            }
+            Fault::ClusterSplit => self.split(),
             Fault::EngineSilent => self.hush_engine(agent),
             Fault::EngineRestarts => self.restart_engine(agent, LiveRestore::On),
             Fault::EngineRestartsBare => self.restart_engine(agent, LiveRestore::Off),
@@ -146,15 +151,22 @@ impl World {
         self.agent_start(agent);
     }
 
-    fn cut(&mut self, agent: usize) {
+    fn cut(&mut self, agent: usize, for_ms: u64) {
         self.tally.count(Met::LinkCut);
         self.tell(|| format!("link of agent {agent} is cut"));
         if self.agents[agent].session.is_some() {
             self.break_session(agent);
         }
         self.unplug(agent);
-        let back = self.between(500, 25_000);
-        self.after(back, Event::Mend(agent));
+        self.after(for_ms, Event::Mend(agent));
+    }
+
+    fn split(&mut self) {
+        self.tally.count(Met::ClusterSplit);
+        let (first, back) = (self.any_member() % 2, self.between(5_000, 70_000));
+        for agent in (first..self.agents.len()).step_by(2) {
+            self.cut(agent, back);
+        }
     }
 
     /// The network reaches a host no more, and nobody notices by that alone.

@@ -57,6 +57,8 @@ pub(crate) enum Down {
 const BREAKS_PERCENT: u64 = 1;
 /// How often a message comes again, late.
 const REPEATS_PERCENT: u64 = 2;
+/// How often a message is held up, with all that follow it in its session.
+const HELD_UP_PERCENT: u64 = 1;
 /// How often a heartbeat is lost.
 const LOST_PERCENT: u64 = 5;
 
@@ -72,14 +74,14 @@ impl World {
         if self.mishap(BREAKS_PERCENT) {
             return self.break_session(agent);
         }
+        let at = self.now + self.delay();
+        let at = at.max(self.agents[agent].up_free_at);
+        self.agents[agent].up_free_at = at;
         if self.mishap(REPEATS_PERCENT) && !matches!(up, Up::Hello(_)) {
             self.tally.count(Met::UpRepeated);
             let late = self.between(10, 8_000);
-            self.after(late, Event::Up(term, agent, up.clone()));
+            self.at(at + late, Event::Up(term, agent, up.clone()));
         }
-        let at = self.now + self.between(1, 15);
-        let at = at.max(self.agents[agent].up_free_at);
-        self.agents[agent].up_free_at = at;
         self.at(at, Event::Up(term, agent, up));
     }
 
@@ -102,14 +104,14 @@ impl World {
         if self.mishap(BREAKS_PERCENT) {
             return self.break_session(agent);
         }
-        let at = self.now + self.between(1, 15);
+        let at = self.now + self.delay();
         let at = at.max(self.agents[agent].down_free_at);
         self.agents[agent].down_free_at = at;
         let life = self.connection_of(agent);
         if self.mishap(REPEATS_PERCENT) {
             self.tally.count(Met::DownRepeated);
             let late = self.between(10, 8_000);
-            self.after(late, Event::Down(agent, life, down.clone()));
+            self.at(at + late, Event::Down(agent, life, down.clone()));
         }
         self.at(at, Event::Down(agent, life, down));
     }
@@ -121,6 +123,15 @@ impl World {
             let life = self.connection_of(agent);
             self.after(delay, Event::Down(agent, life, down));
         }
+    }
+
+    /// How long a message of a session takes. Heartbeats, and the messages of other sessions, overtake one that is held up.
+    fn delay(&mut self) -> u64 {
+        if !self.mishap(HELD_UP_PERCENT) {
+            return self.between(1, 15);
+        }
+        self.tally.count(Met::MessageHeldUp);
+        self.between(100, 2_500)
     }
 
     /// The connection that the leader's end of a session goes over.

@@ -13,7 +13,7 @@ use shoal_proto::node::{Availability, Node};
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Mode, Service, ServiceSpec, TaskTemplate};
-use shoal_proto::update::{RolloutState, Steering, UpdatePolicy};
+use shoal_proto::update::{FailureAction, PauseAfter, RolloutState, Steering, UpdatePolicy};
 
 use crate::managers::Origin;
 use crate::services::{BAD_IMAGE, JOB_IMAGE, SERVICE_IMAGES};
@@ -165,6 +165,10 @@ impl World {
         }
         spec.settings.update = UpdatePolicy {
             order: spec.settings.update.order,
+            pause_after: self
+                .pick(&[PauseAfter::FirstBatch, PauseAfter::EachBatch])
+                .filter(|_| self.chance(20))
+                .unwrap_or_default(),
             ..self.any_policy()
         };
         let template = &mut spec.template;
@@ -241,6 +245,14 @@ impl World {
         };
         image.clone_into(&mut spec.template.container.image);
         spec.template.force_update += 1;
+        if self.faults == Faults::Off {
+            // Nobody is there any more to approve it, or to mend what it would go back to.
+            let policy = &mut spec.settings.update;
+            policy.pause_after = PauseAfter::Never;
+            if !spec.settings.mode.is_job() {
+                policy.failure_action = FailureAction::Continue;
+            }
+        }
         self.call(&format!("update to {image}"), |request| {
             revise::update(request, id, spec)
         });

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use shoal_agent::task::{Action, Ending};
 use shoal_core::dispatcher::liveness::silence_max_ms;
 use shoal_core::invariants::{self, Transition};
+use shoal_core::orchestrator::evict::Allowance;
 use shoal_core::state::{Applied, Change, Event as Changed, GroupResult, Object, Proposal, State};
 use shoal_proto::id::{RequestId, TaskId};
 use shoal_proto::node::NodeState;
@@ -99,6 +100,9 @@ impl World {
         };
         if let Some(violation) = invariants::check_choice(&transition).first() {
             self.fail(&format!("{violation}\n{}", self.picture()));
+        }
+        if matches!(Allowance::of(&after, now), Allowance::Limited { left: 0, .. }) {
+            self.tally.count(Met::EvictionsUsedUp);
         }
         self.check_traffic(saw, &after, now);
         rest.is_empty().then(|| {

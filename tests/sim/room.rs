@@ -62,7 +62,7 @@ fn fits(state: &State, node: &Node, task: &Task, template: &TaskTemplate) -> boo
     let reserved = open.filter_map(|task| state.template_of(task));
     let taken: u64 = reserved.map(|of| of.resources.reservations.memory_bytes).sum();
     // Nothing in a simulation reserves anything else.
-    let needed = taken + template.resources.reservations.memory_bytes;
+    let needed = node.plan.reserved.memory_bytes + taken + template.resources.reservations.memory_bytes;
     may && takes_tasks
         && template.placement.constraints.iter().all(holds)
         && has.is_some_and(|has| needed <= has.memory_bytes)

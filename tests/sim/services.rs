@@ -224,7 +224,7 @@ impl World {
             delay_ms: self.between(0, 2) * 500,
             failure_action: self.pick(&actions).unwrap_or_default(),
             monitor_ms: self.between(0, 3) * 1_000,
-            max_failure_ratio_ppm: 0,
+            max_failure_ratio_ppm: self.pick(&[0, 0, 0, 400_000]).unwrap_or_default(),
             order: if self.chance(40) {
                 UpdateOrder::StartFirst
             } else {

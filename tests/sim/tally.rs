@@ -4,6 +4,7 @@
 
 use shoal_core::dispatcher::report::Verdict;
 use shoal_core::orchestrator::crash_loop;
+use shoal_core::orchestrator::scope::policy_of;
 use shoal_core::state::{Applied, Event as Changed, Object};
 use shoal_proto::id::TaskId;
 use shoal_proto::job::{JobState, JobStatus};
@@ -11,7 +12,7 @@ use shoal_proto::node::NodeState;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Service, Slot};
 use shoal_proto::task::Task;
-use shoal_proto::update::{Direction, FailureAction, Rollout, RolloutState};
+use shoal_proto::update::{Approval, Direction, FailureAction, Rollout, RolloutState};
 
 use crate::listed::listed;
 
@@ -31,6 +32,8 @@ listed! {
         JobOutlivedAgent = "fault: job done after its agent",
         PowerLost = "fault: host lost power",
         LinkCut = "fault: link cut",
+        ClusterSplit = "fault: half of the hosts cut off",
+        MessageHeldUp = "fault: message held up and overtaken",
         SessionBroken = "fault: session broken",
         HeartbeatLost = "fault: heartbeat lost",
         UpRepeated = "fault: message from an agent repeated",
@@ -66,6 +69,7 @@ listed! {
         NodeReady = "node: ready again",
         NodeDown = "node: down",
         NodeEngineDown = "node: down for its engine",
+        EvictionsUsedUp = "node: no more tasks are given up in this minute",
         WaitsForNode = "task: waits for a place",
         WaitsForService = "task: waits for another service",
         WaitsForOthers = "task: stays until more of its service run",
@@ -92,11 +96,16 @@ listed! {
         UpdateRuns = "update: runs",
         UpdatePaused = "update: paused",
         UpdateCompleted = "update: completed",
+        UpdateOfUpdate = "update: of one that is under way",
+        ApprovalAwaited = "update: waits for a word on its batch",
+        ApprovalGiven = "update: goes on with that word",
+        RollbackOfRollback = "rollback: of a rollback",
         RollbackRuns = "rollback: runs",
         RollbackPaused = "rollback: paused",
         RollbackCompleted = "rollback: completed",
         FailuresPause = "failures: pause a rollout",
         FailuresPass = "failures: do not keep a rollout from its end",
+        FailuresWithinRatio = "failures: within the ratio",
         FailuresTurnBack = "failures: turn an update back",
         FailuresLate = "failures: no progress in time",
         RolloutWaits = "rollout: waits for a place",
@@ -228,6 +237,11 @@ impl Tally {
         }
         if let Some(rollout) = &after.rollout {
             self.rollout(before.rollout.as_ref(), rollout);
+            let failed_before = before.rollout.as_ref().map_or(0, |before| before.failed_slots);
+            let goes_on = rollout.state == RolloutState::Running && rollout.failed_slots > failed_before;
+            if goes_on && policy_of(after).failure_action != FailureAction::Continue {
+                self.count(Met::FailuresWithinRatio);
+            }
         }
     }
 
@@ -238,6 +252,7 @@ impl Tally {
             self.count(stands(rollout));
             self.count_some(failures(rollout).map(acts));
         }
+        self.count_some(before.and_then(|before| follows(before, rollout)));
         if is_late(rollout) && !before.is_some_and(is_late) {
             self.count(Met::FailuresLate);
         }
@@ -272,6 +287,25 @@ fn job(before: &JobStatus, after: &JobStatus) -> Option<Met> {
         JobState::Running => None,
         JobState::Complete => Some(Met::JobComplete),
         JobState::Failed => Some(Met::JobFailed),
+    }
+}
+
+/// What took the place of a rollout, or what became of its approval.
+fn follows(before: &Rollout, after: &Rollout) -> Option<Met> {
+    if before.to != after.to {
+        return match (before.direction, after.direction) {
+            (Direction::Update, Direction::Update) if before.state == RolloutState::Running => {
+                Some(Met::UpdateOfUpdate)
+            }
+            (Direction::Rollback, Direction::Rollback) => Some(Met::RollbackOfRollback),
+            _ => None,
+        };
+    }
+    match after.approval {
+        _ if before.approval == after.approval => None,
+        Approval::NotAsked => None,
+        Approval::Awaited => Some(Met::ApprovalAwaited),
+        Approval::Given(_) => Some(Met::ApprovalGiven),
     }
 }
 

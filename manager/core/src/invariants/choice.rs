@@ -155,7 +155,15 @@ fn is_outdated(state: &State, service: &Service, task: &Task) -> bool {
     let mut others = state.tasks_of_slot(service.id, task.plan.slot);
     let alone = !others.any(|other| other.id != task.id && !other.status.state.is_terminal());
     // What ran comes back as it was where the new content has no place.
-    let comes_back = matches!(task.plan.replaces(), Some((_, why)) if *why != Reason::Updated);
+    let ran = |id| {
+        state
+            .task(id)
+            .is_none_or(|before| before.status.running_since.is_some())
+    };
+    let comes_back = task
+        .plan
+        .replaces()
+        .is_some_and(|(before, why)| *why != Reason::Updated || (task.plan.node.is_none() && ran(before)));
     let waits = outdated && open && alone && !comes_back;
     waits && is_well(state, task) && !failed_in_it(state, service, task.plan.slot)
 }
