@@ -72,6 +72,7 @@ fn versions(cluster: &Cluster, image: &str, count: usize) -> Result<()> {
 fn the_job_runs_through_its_days() -> Result<()> {
     let cluster = Cluster::new(6, 3)?;
     let db = it_is_deployed_as_written(&cluster)?;
+    it_explains_itself(&cluster)?;
     it_is_updated_while_the_leader_dies(&cluster, &db)?;
     a_bad_image_is_rolled_back_by_itself(&cluster)?;
     cluster.ok("service scale job_web=6")?;
@@ -109,6 +110,31 @@ fn it_is_deployed_as_written(cluster: &Cluster) -> Result<Running> {
     cluster.wait_running("job_nginx", 6, SOON)?;
     assert!(cluster.wait_answer(5, 8000, SOON)?.contains("version 1"));
     Ok(db)
+}
+
+/// Where it comes from, what the loss of a node would do, and why something has no place.
+fn it_explains_itself(cluster: &Cluster) -> Result<()> {
+    let nowhere = "service create --detach --no-resolve-image --name gpu --constraint node.labels.gpu==yes shoal/idle:1";
+    for (command, code, words) in [
+        ("why job_web.1", 0, "deploy 1 of stack job"),
+        ("simulate --drain h5", 0, "job_web."),
+        ("simulate --kill h4 --kill h5 --kill h6", 1, "job_web."),
+        ("cluster status", 0, "job_db.1"),
+        (nowhere, 0, "its tasks wait"),
+    ] {
+        let out = cluster.shoal(command)?;
+        assert!(
+            out.code == Some(code) && out.text().contains(words),
+            "{command}: {:?} {}",
+            out.code,
+            out.text()
+        );
+    }
+    cluster
+        .bed
+        .host(1)
+        .wait_sh("a fix", SOON, "shoal why gpu | grep 'label-add gpu=yes'")?;
+    cluster.ok("service rm gpu").map(drop)
 }
 
 /// To the second image, in batches; the leader dies in the middle and the update goes on.
@@ -177,7 +203,7 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
 }
 
 fn a_worker_is_drained(cluster: &Cluster) -> Result<()> {
-    cluster.ok("node update --availability drain h5")?;
+    cluster.ok("node update --wait --availability drain h5")?;
     // The command ends when the host is free of tasks, not before.
     let left = "docker ps -q --filter label=io.shoal.cluster | wc -l";
     assert_eq!(

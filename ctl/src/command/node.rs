@@ -101,6 +101,9 @@ pub struct UpdateArgs {
     /// With --availability drain: only say where each task would go, or why it cannot
     #[arg(long)]
     dry_run: bool,
+    /// Wait until a drain is done; that is the default
+    #[arg(long = "wait", conflicts_with = "detach")]
+    waits: bool,
     #[command(flatten)]
     wait: WaitArgs,
     /// Name, id or unique prefix
