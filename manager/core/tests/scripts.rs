@@ -94,8 +94,11 @@ fn difference(path: &Path, text: &str, played: &str) -> String {
 }
 
 /// Stories of updates, restarts and drains. Where nodes are lost the times of a new leader are longer on purpose.
-const CUT: [&str; 6] = [
+const CUT: [&str; 9] = [
     "crash_loop",
+    "depends_on_update",
+    "global_update",
+    "scale_during_update",
     "drain",
     "rollback",
     "steer",
@@ -103,7 +106,7 @@ const CUT: [&str; 6] = [
     "volume_update",
 ];
 
-/// Looks of a leader in a story that is cut before each of them: the time it takes grows with their square.
+/// Cuts of one story; a longer one is cut at even distances, for the time it takes grows with the square of its looks.
 const LOOKS_MAX: usize = 50;
 
 #[test]
@@ -123,10 +126,7 @@ fn whenever_a_leader_is_lost_in_an_update_the_next_one_brings_it_to_the_same_end
             continue;
         }
         let whole = play_with(&text, Story::new());
-        if whole.looks() > LOOKS_MAX {
-            continue;
-        }
-        for look in 1..=whole.looks() {
+        for look in (1..=whole.looks()).step_by(whole.looks().div_ceil(LOOKS_MAX)) {
             let cut = play_with(&text, Story::cut_at(look));
             assert_eq!(cut.outcome(), whole.outcome(), "{name}, cut before look {look}");
             cuts += 1;

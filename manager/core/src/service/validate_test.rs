@@ -88,6 +88,7 @@ fn numbers_out_of_range_name_their_limit() {
     let message = refused(|spec| spec.settings.mode = Mode::Replicated { replicas: 100_001 });
     assert_eq!(message, "replicas is 100001: at most 100000");
     assert!(refused(|spec| spec.settings.update.max_failure_ratio_ppm = 1_000_001).contains("1000000"));
+    assert!(refused(|spec| spec.settings.update.parallelism = 100_001).contains("parallelism is 100001"));
     assert!(refused(|spec| spec.settings.rollback.delay_ms = u64::MAX).contains("delay in ms"));
 }
 
