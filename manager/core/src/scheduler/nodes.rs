@@ -15,9 +15,15 @@ use crate::state::State;
 /// A view of every node.
 #[derive(Debug, Clone, Default)]
 pub struct Nodes {
-    views: BTreeMap<NodeId, Seated>,
+    /// In their order. Where a node is in this list is its number.
+    ids: Vec<NodeId>,
+    /// By the numbers of the nodes.
+    views: Vec<Seated>,
     rows: Rows,
-    shapes: BTreeMap<Shape, Suits>,
+    /// Numbers of the shapes that were asked for.
+    shapes: BTreeMap<Shape, usize>,
+    /// By the numbers of the shapes.
+    suits: Vec<Suits>,
 }
 
 #[derive(Debug, Clone)]
@@ -55,24 +61,43 @@ impl Nodes {
     pub fn of(state: &State) -> Self {
         let mut nodes = Self::default();
         for node in state.nodes() {
-            nodes.insert(NodeView::of(state, node));
+            nodes.insert(nodes.ids.len(), NodeView::of(state, node));
         }
         nodes
     }
 
-    fn insert(&mut self, view: NodeView) {
-        let seat = self.rows.insert(&view);
-        self.views.insert(view.id(), Seated { view, seat });
+    fn insert(&mut self, number: usize, view: NodeView) {
+        // Ids grow: most new nodes come at the end.
+        if number < self.ids.len() {
+            self.renumber(|other| other + usize::from(other >= number));
+        }
+        let seat = self.rows.insert(number, &view);
+        self.ids.insert(number, view.id());
+        self.views.insert(number, Seated { view, seat });
+    }
+
+    fn remove(&mut self, number: usize) {
+        self.ids.remove(number);
+        if let Some(seat) = self.views.remove(number).seat {
+            self.rows.remove(seat);
+        }
+        self.renumber(|other| other - usize::from(other > number));
+    }
+
+    fn renumber(&mut self, new: impl Fn(usize) -> usize) {
+        let seats = self.views.iter_mut().filter_map(|seated| seated.seat.as_mut());
+        self.rows.renumber(seats, new);
     }
 
     /// Looks again at these nodes.
     pub fn renew(&mut self, state: &State, changed: &BTreeSet<NodeId>) {
         for id in changed {
-            if let Some(seat) = self.views.remove(id).and_then(|before| before.seat) {
-                self.rows.remove(seat);
-            }
-            if let Some(node) = state.node(*id) {
-                self.insert(NodeView::of(state, node));
+            let view = state.node(*id).map(|node| NodeView::of(state, node));
+            match (self.ids.binary_search(id), view) {
+                (Ok(_), Some(view)) => self.change(*id, |known| *known = view),
+                (Ok(number), None) => self.remove(number),
+                (Err(number), Some(view)) => self.insert(number, view),
+                (Err(_), None) => {}
             }
         }
         if self.rows.kinds() > 2 * self.views.len() + KINDS_PAST_MAX {
@@ -84,10 +109,15 @@ impl Nodes {
     /// remembered by them.
     fn forget_kinds(&mut self) {
         self.rows = Rows::default();
-        self.shapes.clear();
-        for Seated { view, seat } in self.views.values_mut() {
-            *seat = self.rows.insert(view);
+        self.forget_shapes();
+        for (number, Seated { view, seat }) in self.views.iter_mut().enumerate() {
+            *seat = self.rows.insert(number, view);
         }
+    }
+
+    fn forget_shapes(&mut self) {
+        self.shapes.clear();
+        self.suits.clear();
     }
 
     /// Whether a task is counted on its node as it is.
@@ -101,21 +131,22 @@ impl Nodes {
     /// One node.
     #[must_use]
     pub fn get(&self, node: NodeId) -> Option<&NodeView> {
-        self.views.get(&node).map(|seated| &seated.view)
+        Some(&self.views[self.ids.binary_search(&node).ok()?].view)
     }
 
     /// Counts something on one node, or supposes that the node itself were another.
     pub fn change(&mut self, node: NodeId, change: impl FnOnce(&mut NodeView)) {
-        let Some(Seated { view, seat }) = self.views.get_mut(&node) else {
+        let Ok(number) = self.ids.binary_search(&node) else {
             return;
         };
+        let Seated { view, seat } = &mut self.views[number];
         let before = Arc::clone(&view.node);
         change(view);
         if !Arc::ptr_eq(&before, &view.node) {
             if let Some(seat) = seat.take() {
                 self.rows.remove(seat);
             }
-            *seat = self.rows.insert(view);
+            *seat = self.rows.insert(number, view);
         } else if let Some(seat) = seat {
             self.rows.count(seat, view);
         }
@@ -123,23 +154,26 @@ impl Nodes {
 
     /// All nodes, oldest id first.
     pub fn iter(&self) -> impl Iterator<Item = &NodeView> {
-        self.views.values().map(|seated| &seated.view)
+        self.views.iter().map(|seated| &seated.view)
     }
 
-    /// What is known of the kinds of nodes that suit requests like this one. It is lent for a while: to be given back.
+    /// What is known of the kinds of nodes that suit requests like this one, with the number of their shape. It is lent
+    /// for a while: to be given back before more is lent or nodes are renewed.
     #[must_use]
-    pub fn lend_suits(&mut self, request: &Request<'_>) -> (Shape, Suits) {
-        let shape = request.shape();
-        let known = self.shapes.get_mut(&shape).map(std::mem::take);
-        (shape, known.unwrap_or_default())
+    pub fn lend_suits(&mut self, request: &Request<'_>) -> (usize, Suits) {
+        if self.shapes.len() >= SHAPES_MAX {
+            self.forget_shapes();
+        }
+        let shape = *self.shapes.entry(request.shape()).or_insert_with(|| {
+            self.suits.push(Suits::default());
+            self.suits.len() - 1
+        });
+        (shape, std::mem::take(&mut self.suits[shape]))
     }
 
     /// Remembers what was found out meanwhile.
-    pub fn keep_suits(&mut self, (shape, suits): (Shape, Suits)) {
-        if self.shapes.len() >= SHAPES_MAX {
-            self.shapes.clear();
-        }
-        self.shapes.insert(shape, suits);
+    pub fn keep_suits(&mut self, (shape, suits): (usize, Suits)) {
+        self.suits[shape] = suits;
     }
 
     /// Of the nodes that `takes` accepts for a task of this request, the one with the fewest tasks. It is asked of no
@@ -150,15 +184,12 @@ impl Nodes {
         suits: &mut Suits,
         takes: &mut dyn FnMut(&NodeView) -> bool,
     ) -> Option<NodeId> {
-        let suits = |kind: usize, node: NodeId| {
-            let like = || {
-                self.get(node)
-                    .is_some_and(|view| request.suits_the_like_of(&view.node))
-            };
-            suits.get(kind, like)
-        };
-        let takes = |node: NodeId| self.get(node).is_some_and(&mut *takes);
-        self.rows.first(request.demand.resources, suits, takes)
+        let view = |node: usize| &self.views[node].view;
+        let suits = |kind, node| suits.get(kind, || request.suits_the_like_of(&view(node).node));
+        let found = self
+            .rows
+            .first(request.demand.resources, suits, |node| takes(view(node)));
+        found.map(|node| self.ids[node])
     }
 }
 

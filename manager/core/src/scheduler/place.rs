@@ -13,10 +13,9 @@ use shoal_proto::reason::{Obstacle, Reason};
 use shoal_proto::service::SlotKey;
 use shoal_proto::task::{Task, TaskState};
 
-use super::filter::{Binding, Constraints, Request};
+use super::filter::{Binding, Request};
 use super::heir::Heir;
 use super::node_view::NodeView;
-use super::nodes::Shape;
 use super::spread::{Tree, Whose};
 use super::succession::{self, Succession};
 use super::{Nodes, Suits, explain, generic, volumes};
@@ -71,7 +70,7 @@ struct Round<'r, 'd> {
     succession: Succession,
     whose: Whose,
     /// Which kinds of nodes suit the request, once that was asked.
-    suits: Option<(Shape, Suits)>,
+    suits: Option<(usize, Suits)>,
     /// How many nodes were asked in vain before there was a tree.
     in_vain: usize,
 }

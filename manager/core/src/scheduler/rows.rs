@@ -2,17 +2,21 @@
 //! with the fewest tasks first, so that a search for the emptiest that takes a task passes over whole rows.
 //! An order and nothing else: what is passed over, the filters would have refused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
-use shoal_proto::id::NodeId;
 use shoal_proto::node::{Node, Role};
 use shoal_proto::resources::Resources;
 
 use super::filter::availability;
 use super::node_view::NodeView;
 
-/// By how many tasks are wanted there, then by id.
-type Place = (u32, NodeId);
+/// By how many tasks are wanted there, then by the number of the node: both in one, to be compared at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Place(u64);
+
+/// Places in their order. Most leave near the front and come back near the end, where little has to move for them.
+#[derive(Debug, Clone, Default)]
+struct Queue<T>(VecDeque<(Place, T)>);
 
 /// All that a filter may ask of a node itself, but for what singles it out. A new filter must be thought of here.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,14 +29,20 @@ struct Kind {
     plugins: Vec<String>,
 }
 
+/// How many bits it takes to write an amount: who asks for more bits than are free has no room.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Bits {
+    cpu: u32,
+    memory: u32,
+}
+
 /// What the nodes of one row have in common.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Row {
+    number: usize,
     /// Number of their kind.
     kind: usize,
-    /// How many bits it takes to write what is free: who asks for more bits than that has no room.
-    cpu_bits: u32,
-    memory_bits: u32,
+    free: Bits,
 }
 
 /// Where a node is found.
@@ -42,15 +52,49 @@ pub(super) struct Seat {
     place: Place,
 }
 
-/// Every node that takes tasks at all.
+/// Every node that takes tasks at all, by a number that is in the order of their ids.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Rows {
     /// Numbers of all kinds there ever were: a number always means the same.
     kinds: BTreeMap<Kind, usize>,
-    /// With what is free on each node.
-    rows: BTreeMap<Row, BTreeMap<Place, Resources>>,
+    /// The same of rows, by their kind and what is free.
+    numbers: BTreeMap<(usize, Bits), usize>,
+    /// By their numbers, with what is free on each node.
+    rows: Vec<Queue<Resources>>,
     /// The first place of each row.
-    heads: BTreeMap<Place, Row>,
+    heads: Queue<Row>,
+}
+
+impl Place {
+    fn of(node: usize, view: &NodeView) -> Self {
+        Self(u64::from(view.copies_of_all()) << u32::BITS | node as u64)
+    }
+
+    fn node(self) -> usize {
+        self.0 as u32 as usize
+    }
+}
+
+impl<T> Queue<T> {
+    fn first(&self) -> Option<Place> {
+        self.0.front().map(|(place, _)| *place)
+    }
+
+    fn insert(&mut self, place: Place, value: T) {
+        if self.0.back().is_none_or(|(last, _)| *last < place) {
+            return self.0.push_back((place, value));
+        }
+        let at = self.0.partition_point(|(other, _)| *other < place);
+        self.0.insert(at, (place, value));
+    }
+
+    fn remove(&mut self, place: Place) {
+        if self.first() == Some(place) {
+            self.0.pop_front();
+        } else if let Ok(at) = self.0.binary_search_by_key(&place, |(other, _)| *other) {
+            self.0.remove(at);
+        }
+    }
 }
 
 impl Kind {
@@ -69,29 +113,25 @@ impl Kind {
     }
 }
 
-impl Seat {
-    fn of(kind: usize, view: &NodeView, free: Resources) -> Self {
-        let row = Row {
-            kind,
-            cpu_bits: bits(free.nano_cpus),
-            memory_bits: bits(free.memory_bytes),
-        };
-        let place = (view.copies_of_all(), view.id());
-        Self { row, place }
+impl Bits {
+    fn of(amounts: Resources) -> Self {
+        let bits = |amount: u64| u64::BITS - amount.leading_zeros();
+        Self {
+            cpu: bits(amounts.nano_cpus),
+            memory: bits(amounts.memory_bytes),
+        }
     }
 }
 
 impl Rows {
     /// Takes in a node that is new here, unless it takes no tasks.
-    pub(super) fn insert(&mut self, view: &NodeView) -> Option<Seat> {
+    pub(super) fn insert(&mut self, node: usize, view: &NodeView) -> Option<Seat> {
         let next = self.kinds.len();
         let kind = *self.kinds.entry(Kind::of(&view.node)?).or_insert(next);
         let free = view.free(None);
-        let seat = Seat::of(kind, view, free);
-        self.edit(seat.row, |places| {
-            places.insert(seat.place, free);
-        });
-        Some(seat)
+        let (row, place) = (self.row(kind, Bits::of(free)), Place::of(node, view));
+        self.edit(row, |places| places.insert(place, free));
+        Some(Seat { row, place })
     }
 
     /// How many kinds there ever were.
@@ -101,77 +141,92 @@ impl Rows {
 
     /// Takes out a node.
     pub(super) fn remove(&mut self, seat: Seat) {
-        self.edit(seat.row, |places| {
-            places.remove(&seat.place);
-        });
+        self.edit(seat.row, |places| places.remove(seat.place));
+    }
+
+    /// Gives the nodes other numbers that are in the same order. `seats` are all that there are.
+    pub(super) fn renumber<'s>(
+        &mut self,
+        seats: impl Iterator<Item = &'s mut Seat>,
+        new: impl Fn(usize) -> usize,
+    ) {
+        let rows = self.rows.iter_mut().flat_map(|row| &mut row.0);
+        let heads = self.heads.0.iter_mut().map(|(place, _)| place);
+        let seats = seats.map(|seat| &mut seat.place);
+        let places = rows.map(|(place, _)| place).chain(heads).chain(seats);
+        places.for_each(|place| place.0 = place.0 - place.node() as u64 + new(place.node()) as u64);
     }
 
     /// Counts anew what is on a node that is here.
     pub(super) fn count(&mut self, seat: &mut Seat, view: &NodeView) {
-        let free = view.free(None);
-        let before = std::mem::replace(seat, Seat::of(seat.row.kind, view, free));
-        if before.row != seat.row {
-            self.remove(before);
+        let (before, free) = (*seat, view.free(None));
+        seat.place = Place::of(before.place.node(), view);
+        if before.row.free == Bits::of(free) {
+            return self.edit(seat.row, |places| {
+                places.remove(before.place);
+                places.insert(seat.place, free);
+            });
         }
-        self.edit(seat.row, |places| {
-            places.remove(&before.place);
-            places.insert(seat.place, free);
-        });
+        self.remove(before);
+        seat.row = self.row(before.row.kind, Bits::of(free));
+        self.edit(seat.row, |places| places.insert(seat.place, free));
     }
 
-    fn edit(&mut self, row: Row, edit: impl FnOnce(&mut BTreeMap<Place, Resources>)) {
-        let places = self.rows.entry(row).or_default();
-        let first = |places: &BTreeMap<Place, Resources>| Some(*places.first_key_value()?.0);
-        let was = first(places);
+    fn row(&mut self, kind: usize, free: Bits) -> Row {
+        let number = *self.numbers.entry((kind, free)).or_insert_with(|| {
+            self.rows.push(Queue::default());
+            self.rows.len() - 1
+        });
+        Row { number, kind, free }
+    }
+
+    fn edit(&mut self, row: Row, edit: impl FnOnce(&mut Queue<Resources>)) {
+        let places = &mut self.rows[row.number];
+        let was = places.first();
         edit(places);
-        let is = first(places);
-        if is.is_none() {
-            self.rows.remove(&row);
-        }
+        let is = places.first();
         if was == is {
             return;
         }
         if let Some(head) = was {
-            self.heads.remove(&head);
+            self.heads.remove(head);
         }
-        if let Some(head) = is {
-            self.heads.insert(head, row);
+        match is {
+            Some(head) => self.heads.insert(head, row),
+            // All nodes may have passed through it.
+            None => places.0.shrink_to_fit(),
         }
     }
 
-    /// The first place of all whose node `takes` a task that asks for so much. `suits` is asked of a kind, by its
-    /// number and one of its nodes.
+    /// The first of all nodes that `takes` a task that asks for so much. `suits` is asked of a kind, by its number and
+    /// one of its nodes.
     pub(super) fn first(
         &self,
         asked: Resources,
-        mut suits: impl FnMut(usize, NodeId) -> bool,
-        mut takes: impl FnMut(NodeId) -> bool,
-    ) -> Option<NodeId> {
-        let (cpu_bits, memory_bits) = (bits(asked.nano_cpus), bits(asked.memory_bytes));
+        mut suits: impl FnMut(usize, usize) -> bool,
+        mut takes: impl FnMut(usize) -> bool,
+    ) -> Option<usize> {
+        let bits = Bits::of(asked);
         let mut found: Option<Place> = None;
-        for (head, row) in &self.heads {
+        for (head, row) in &self.heads.0 {
             if found.is_some_and(|found| found < *head) {
                 break;
             }
-            let is_full = row.cpu_bits < cpu_bits || row.memory_bits < memory_bits;
-            if is_full || !suits(row.kind, head.1) {
+            let is_full = row.free.cpu < bits.cpu || row.free.memory < bits.memory;
+            if is_full || !suits(row.kind, head.node()) {
                 continue;
             }
             let limit = found;
-            let places = self.rows.get(row).into_iter().flatten();
-            let better = places.take_while(|(place, _)| limit.is_none_or(|limit| **place < limit));
+            let places = self.rows[row.number].0.iter();
+            let better = places.take_while(|(place, _)| limit.is_none_or(|limit| *place < limit));
             let roomy = better.filter(|(_, free)| {
                 asked.nano_cpus <= free.nano_cpus && asked.memory_bytes <= free.memory_bytes
             });
             let mut nodes = roomy.map(|(place, _)| *place);
-            found = nodes.find(|place| takes(place.1)).or(found);
+            found = nodes.find(|place| takes(place.node())).or(found);
         }
-        found.map(|(_, node)| node)
+        found.map(Place::node)
     }
-}
-
-fn bits(amount: u64) -> u32 {
-    u64::BITS - amount.leading_zeros()
 }
 
 #[cfg(test)]

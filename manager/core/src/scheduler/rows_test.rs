@@ -14,7 +14,7 @@ use crate::fixture::Fixture;
 use crate::scheduler::Nodes;
 use crate::scheduler::filter::{Binding, Request};
 use crate::scheduler::node_view::NodeView;
-use crate::state::Change;
+use crate::state::{Change, State};
 
 /// Names of nodes are `n1`, `n2`, …
 const CONSTRAINTS: [&str; 6] = [
@@ -84,6 +84,9 @@ proptest! {
                     nodes.renew(&fixture.state, &BTreeSet::from([host]));
                 }
                 1 => nodes.change(host, |view| Arc::make_mut(&mut view.node).status.state = NodeState::Down),
+                // It is away for a while: others get its number, and give it back.
+                3 | 4 => nodes.renew(&State::default(), &BTreeSet::from([host])),
+                5 | 6 => nodes.renew(&fixture.state, &BTreeSet::from([host])),
                 _ => {}
             }
             let template = content(half_cores, gib, CONSTRAINTS[constraint], ["", "amd64", "arm64"][arch]);
