@@ -32,11 +32,10 @@ impl Succession {
     /// What the stored tasks of a service say, and those of these that were made in this step.
     #[must_use]
     pub fn of(draft: &Draft<'_>, service: ServiceId, successors: &[TaskId]) -> Self {
-        let stored = draft.state.tasks_of_service(service);
-        let stored = stored.filter(|task| task.plan.replaces.is_some());
+        let stored = draft.state.successors_of(service);
         let made = successors.iter().filter(|id| draft.state.task(**id).is_none());
         let mut found = Self::default();
-        for id in stored.map(|task| task.id).chain(made.copied()) {
+        for id in stored.into_iter().chain(made.copied()) {
             let Some(task) = draft.task(id) else {
                 continue;
             };

@@ -41,6 +41,8 @@ pub(crate) struct Indexes {
     pub(crate) tasks_by_node: Lists<NodeId, TaskId>,
     /// How many tasks are made of a revision.
     pub(crate) made_of: OrdMap<RevisionId, u64>,
+    /// How many tasks of a service were made to replace another.
+    pub(crate) successors: OrdMap<ServiceId, u64>,
     pub(crate) revisions_by_service: Multi<ServiceId, (u64, RevisionId)>,
     pub(crate) volumes_by_name: Multi<String, (NodeId, VolumeId)>,
     pub(crate) volumes_by_node: Multi<NodeId, VolumeId>,
@@ -92,7 +94,15 @@ impl Indexes {
     /// Follows a write. Of a task only what changed is touched: most writes are an agent's report, which changes nothing
     /// here, or give a task its node.
     pub(crate) fn replace(&mut self, before: &Object, after: &Object) {
-        let made_of = |task: &Task| (task.id, task.plan.service, task.plan.slot, task.plan.revision);
+        let made_of = |Task { id, plan, .. }: &Task| {
+            (
+                *id,
+                plan.service,
+                plan.slot,
+                plan.revision,
+                plan.replaces.is_some(),
+            )
+        };
         match (before, after) {
             (Object::Task(was), Object::Task(is)) if made_of(was) == made_of(is) => {
                 if !is_placed_alike(was, is) {
@@ -113,7 +123,10 @@ impl Indexes {
                 let plan = &task.plan;
                 let page = (plan.service, page_of(plan.slot));
                 edit.on_list(&mut self.tasks_by_slot, page, (plan.slot, task.id));
-                self.count_made_of(plan.revision, edit);
+                edit.on_count(&mut self.made_of, plan.revision);
+                if plan.replaces.is_some() {
+                    edit.on_count(&mut self.successors, plan.service);
+                }
                 self.each_place(task, edit);
             }
             Object::Revision(revision) => {
@@ -170,19 +183,6 @@ impl Indexes {
         }
     }
 
-    fn count_made_of(&mut self, revision: RevisionId, edit: Edit) {
-        let made = self.made_of.get(&revision).copied().unwrap_or_default();
-        let made = match edit {
-            Edit::Insert => made + 1,
-            Edit::Remove => made.saturating_sub(1),
-        };
-        if made > 0 {
-            self.made_of.insert(revision, made);
-        } else {
-            self.made_of.remove(&revision);
-        }
-    }
-
     /// The node of a task and its addresses: what `is_placed_alike` compares.
     fn each_place(&mut self, task: &Task, edit: Edit) {
         if let Some(node) = task.plan.node {
@@ -216,6 +216,15 @@ enum Edit {
 }
 
 impl Edit {
+    fn on_count<K: Ord + Copy>(self, index: &mut OrdMap<K, u64>, key: K) {
+        match (self, index.get_mut(&key)) {
+            (Self::Insert, Some(count)) => *count += 1,
+            (Self::Insert, None) => drop(index.insert(key, 1)),
+            (Self::Remove, Some(count @ 2..)) => *count -= 1,
+            (Self::Remove, _) => drop(index.remove(&key)),
+        }
+    }
+
     fn on_list<K: Ord + Copy, V: Ord + Copy>(self, index: &mut Lists<K, V>, key: K, value: V) {
         match self {
             Self::Insert => index.insert(key, value),

@@ -152,6 +152,16 @@ impl State {
             .filter_map(|(_, id)| self.tasks.get(id))
     }
 
+    /// Those of them that were made to replace another.
+    pub(crate) fn successors_of(&self, service: ServiceId) -> Vec<TaskId> {
+        if !self.indexes.successors.contains_key(&service) {
+            return Vec::new();
+        }
+        let tasks = self.tasks_of_service(service);
+        let successors = tasks.filter(|task| task.plan.replaces.is_some());
+        successors.map(|task| task.id).collect()
+    }
+
     /// All tasks of a slot, oldest id first.
     pub fn tasks_of_slot(
         &self,
