@@ -43,7 +43,7 @@ pub struct Draft<'a> {
     pub(super) tasks: BTreeMap<TaskId, Arc<Task>>,
     pub(super) slots: BTreeMap<(ServiceId, SlotKey), Slot>,
     pub(super) services: BTreeMap<ServiceId, Service>,
-    pub(super) revisions: BTreeMap<RevisionId, Arc<Revision>>,
+    pub(crate) revisions: BTreeMap<RevisionId, Arc<Revision>>,
     pub(super) volumes: BTreeMap<(String, NodeId), (Volume, SlotKey)>,
     pub(super) deleted: BTreeSet<ObjectKey>,
     pub(super) placed: BTreeMap<TaskId, NodeId>,

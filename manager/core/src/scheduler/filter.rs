@@ -40,10 +40,6 @@ pub struct Request<'a> {
 /// A constraint, or why its text is none.
 type Parsed = Result<Arc<Constraint>, String>;
 
-/// Constraints that were read already, by their texts: many services have the same few.
-#[derive(Debug, Default)]
-pub(super) struct Constraints(BTreeMap<String, Parsed>);
-
 /// Where the data of a task's named local volumes binds it to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Binding {
@@ -65,41 +61,43 @@ pub struct Held {
     pub nodes: BTreeSet<NodeId>,
 }
 
-impl Constraints {
-    /// What tasks of a revision ask for.
-    pub(super) fn request<'a>(&mut self, of: &'a Revision) -> Request<'a> {
-        Request::with(of.service, of.digest, &of.template, |text| {
-            match self.0.get(text) {
-                Some(known) => known.clone(),
-                None => self.0.entry(text.to_owned()).or_insert(parsed(text)).clone(),
-            }
-        })
-    }
-}
-
 impl<'a> Request<'a> {
     /// What a task of this template asks for.
     #[must_use]
     pub fn of(service: ServiceId, content: Digest, template: &'a TaskTemplate) -> Self {
-        Self::with(service, content, template, parsed)
+        let mut request = Self::unread(service, content, template);
+        request.read(parsed);
+        request
     }
 
-    fn with(
-        service: ServiceId,
-        content: Digest,
-        template: &'a TaskTemplate,
-        mut read: impl FnMut(&str) -> Parsed,
-    ) -> Self {
-        let constraints = template.placement.constraints.iter();
+    /// What tasks of each of these revisions ask for. Many have the same few constraints, which are read once.
+    pub(super) fn of_each(revisions: &[&'a Revision]) -> Vec<Self> {
+        let unread = |of: &&'a Revision| Self::unread(of.service, of.digest, &of.template);
+        let mut requests: Vec<Self> = revisions.iter().map(unread).collect();
+        let mut known = BTreeMap::new();
+        for request in &mut requests {
+            request.read(|text| known.entry(text).or_insert_with(|| parsed(text)).clone());
+        }
+        requests
+    }
+
+    /// Without its constraints.
+    fn unread(service: ServiceId, content: Digest, template: &'a TaskTemplate) -> Self {
         Self {
             service,
             content,
             template,
             demand: Demand::of(template),
-            constraints: constraints.map(|text| (read(text), text.as_str())).collect(),
+            constraints: Vec::with_capacity(template.placement.constraints.len()),
             plugins: plugins(template),
             skew: None,
         }
+    }
+
+    fn read(&mut self, mut read: impl FnMut(&'a str) -> Parsed) {
+        let texts = self.template.placement.constraints.iter();
+        self.constraints
+            .extend(texts.map(|text| (read(text), text.as_str())));
     }
 
     /// The same, where nothing is asked of whose tasks they are.

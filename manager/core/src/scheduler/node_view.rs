@@ -80,9 +80,12 @@ impl Demand {
     #[must_use]
     pub fn of(template: &TaskTemplate) -> Self {
         let fixed = template.host_ports.iter().filter(|port| port.published_port != 0);
+        // To collect them takes time even where there are none.
+        let mut ports = BTreeSet::new();
+        ports.extend(fixed.cloned());
         Self {
             resources: template.resources.reservations,
-            ports: fixed.cloned().collect(),
+            ports,
         }
     }
 }

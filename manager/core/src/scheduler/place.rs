@@ -2,7 +2,6 @@
 //! Writes into the draft and counts in the views; nothing else.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
@@ -27,31 +26,28 @@ const IN_VAIN_MAX: usize = 1_000;
 
 /// Places what can be placed of these tasks; the others get the reason. Tasks that have a node stay.
 pub fn place(draft: &mut Draft<'_>, nodes: &mut Nodes, unplaced: &[TaskId]) {
-    let mut tasks = Vec::with_capacity(unplaced.len());
+    // Short passes over all of them: what a pass reads of many comes from memory at once, not one after the other.
+    let mut tasks: Vec<_> = unplaced.iter().filter_map(|id| draft.shared_task(*id)).collect();
+    tasks.retain(|task| needs_node(task));
     let mut successors: BTreeMap<ServiceId, Vec<TaskId>> = BTreeMap::new();
-    for id in unplaced {
-        let Some(task) = draft.shared_task(*id).filter(|task| needs_node(task)) else {
-            continue;
-        };
-        if task.plan.replaces.is_some() {
-            successors.entry(task.plan.service).or_default().push(*id);
-        }
-        tasks.push(Arc::clone(task));
+    for task in tasks.iter().filter(|task| task.plan.replaces.is_some()) {
+        successors.entry(task.plan.service).or_default().push(task.id);
     }
     // Tasks that can only be on one node take their room before those that have a choice.
     let group_of = |task: &Task| (has_choice(task), task.plan.service, task.plan.revision);
     tasks.sort_by_key(|task| (group_of(task), task.plan.slot, task.id));
-    let mut tasks = tasks.into_iter().peekable();
-    let mut constraints = Constraints::default();
-    while let Some(group @ (_, service, revision)) = tasks.peek().map(|task| group_of(task)) {
-        let alike = iter::from_fn(|| tasks.next_if(|task| group_of(task) == group));
-        let Some(revision) = draft.revision(revision) else {
-            alike.for_each(drop);
-            continue;
-        };
-        let successors = successors.get(&service).map_or(&[][..], Vec::as_slice);
-        let succession = Succession::of(draft, service, successors);
-        Round::new(draft, nodes, constraints.request(&revision), succession).run(alike);
+    let (state, made) = (draft.state, draft.revisions.clone());
+    let revision = |id| made.get(&id).or_else(|| state.revision(id));
+    let groups = tasks.chunk_by(|one, next| group_of(one) == group_of(next));
+    let groups = groups.filter_map(|alike| Some((alike, revision(alike[0].plan.revision)?.as_ref())));
+    let (groups, revisions): (Vec<_>, Vec<_>) = groups.unzip();
+    let sizes: Vec<usize> = groups.iter().map(|alike| alike.len()).collect();
+    let tasks: Vec<Arc<Task>> = groups.into_iter().flatten().copied().cloned().collect();
+    let mut tasks = tasks.into_iter();
+    for (request, size) in Request::of_each(&revisions).into_iter().zip(sizes) {
+        let successors = successors.get(&request.service).map_or(&[][..], Vec::as_slice);
+        let succession = Succession::of(draft, request.service, successors);
+        Round::new(draft, nodes, request, succession).run(tasks.by_ref().take(size));
     }
 }
 
