@@ -46,7 +46,7 @@ pub struct Draft<'a> {
     pub(crate) revisions: BTreeMap<RevisionId, Arc<Revision>>,
     pub(super) volumes: BTreeMap<(String, NodeId), (Volume, SlotKey)>,
     pub(super) deleted: BTreeSet<ObjectKey>,
-    pub(super) placed: BTreeMap<TaskId, NodeId>,
+    pub(super) placed: Vec<(TaskId, NodeId)>,
     /// What was heard of the nodes; none means: nothing.
     pub(crate) seen: Option<&'a Seen>,
     /// Tasks that were asked to go in this step and are being taken out of traffic first.
@@ -99,7 +99,7 @@ impl<'a> Draft<'a> {
             revisions: BTreeMap::new(),
             volumes: BTreeMap::new(),
             deleted: BTreeSet::new(),
-            placed: BTreeMap::new(),
+            placed: Vec::new(),
             seen: None,
             leaves: BTreeSet::new(),
             unheard: BTreeSet::new(),
@@ -329,7 +329,7 @@ impl<'a> Draft<'a> {
 
     /// Notes that a task got this node in this step.
     pub(crate) fn placed(&mut self, task: TaskId, node: NodeId) {
-        self.placed.insert(task, node);
+        self.placed.push((task, node));
     }
 
     /// Tasks that were told to stop since the last call, and where they are.

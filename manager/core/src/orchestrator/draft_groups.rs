@@ -1,7 +1,6 @@
 //! Turns a draft into groups: one per slot, so that a conflict in one slot does not touch the others,
 //! each guarded by what it relied upon; then one per service. It decides nothing.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_proto::id::ServiceId;
@@ -15,13 +14,17 @@ use super::evict::is_lost;
 use super::slot::is_open;
 use crate::state::{Group, Guard, ObjectKey};
 
+/// Changes of one slot.
+type OfSlot = ((ServiceId, SlotKey), Group);
+
 impl Draft<'_> {
     /// The groups of everything decided. Networks come first: tasks rely on what they are given there. Services come
     /// last: what their slots relied upon still stands then.
     #[must_use]
     pub fn into_groups(mut self) -> Vec<Group> {
         self.release_addresses();
-        let mut groups = BTreeMap::new();
+        let mut groups = Vec::with_capacity(self.tasks.len() + self.slots.len());
+        self.placed.sort_unstable();
         self.task_changes(&mut groups);
         for ((service, key), slot) in &self.slots {
             if !self.deleted.contains(&ObjectKey::Slot(*service, *key)) {
@@ -31,17 +34,30 @@ impl Draft<'_> {
         for (volume, key) in self.volumes.values() {
             group_of(&mut groups, volume.service, *key).put(volume.clone());
         }
-        for ((service, _), group) in &mut groups {
-            if let Some(service) = self.state.service(*service) {
-                group.rely_on(service.clone());
-            }
-        }
+        join(&mut groups);
+        self.rely_on_services(&mut groups);
         let mut all = self.pools.groups();
-        all.extend(groups.into_values());
+        all.extend(groups.into_iter().map(|(_, group)| group));
         all.extend(self.deletions());
         all.extend(self.service_changes());
         all.retain(|group| !group.is_empty());
         all
+    }
+
+    fn rely_on_services(&self, groups: &mut [OfSlot]) {
+        let is_same = |((one, _), _): &OfSlot, ((next, _), _): &OfSlot| one == next;
+        let find = |((id, _), _): &OfSlot| self.state.service(*id);
+        // All are found before any is read: they come from memory together then.
+        let services: Vec<_> = groups.chunk_by(is_same).map(|own| find(&own[0])).collect();
+        for (own, service) in groups.chunk_by_mut(is_same).zip(services) {
+            let Some(version) = service.map(|service| service.meta.version) else {
+                continue;
+            };
+            for ((id, _), group) in own {
+                let key = ObjectKey::Service(*id);
+                group.guard(Guard::At { key, version });
+            }
+        }
     }
 
     /// The addresses of what is forgotten in this step.
@@ -52,7 +68,7 @@ impl Draft<'_> {
         }
     }
 
-    fn task_changes(&self, groups: &mut BTreeMap<(ServiceId, SlotKey), Group>) {
+    fn task_changes(&self, groups: &mut Vec<OfSlot>) {
         for task in self.tasks.values() {
             if self.deleted.contains(&ObjectKey::Task(task.id)) {
                 continue;
@@ -62,8 +78,10 @@ impl Draft<'_> {
             if task.meta.version == 0 {
                 group.guard(Guard::Exists(ObjectKey::Revision(task.plan.revision)));
             }
-            if let Some(node) = self.placed.get(&task.id).and_then(|node| self.state.node(*node)) {
-                group.rely_on(node.clone()).rely_on_status(node);
+            let place = self.placed.binary_search_by_key(&task.id, |(id, _)| *id).ok();
+            if let Some(node) = place.and_then(|at| self.state.node(self.placed[at].1)) {
+                let (key, version) = (ObjectKey::Node(node.id), node.meta.version);
+                group.guard(Guard::At { key, version }).rely_on_status(node);
                 self.pools.rely_on(group, task);
             }
             let lost = [self.lost_to(task), self.passed_over(task)];
@@ -139,15 +157,27 @@ impl Draft<'_> {
     }
 }
 
-fn group_of(
-    groups: &mut BTreeMap<(ServiceId, SlotKey), Group>,
-    service: ServiceId,
-    key: SlotKey,
-) -> &mut Group {
+/// One more group of a slot, to be joined with its others.
+fn group_of(groups: &mut Vec<OfSlot>, service: ServiceId, key: SlotKey) -> &mut Group {
     // Room for what most of them are: one new task, which relies on its service, its revision and both halves of its node.
-    groups.entry((service, key)).or_insert_with(|| Group {
+    let group = Group {
         guards: Vec::with_capacity(5),
         changes: Vec::with_capacity(1),
         cause: None,
-    })
+    };
+    let at = groups.len();
+    groups.push(((service, key), group));
+    &mut groups[at].1
+}
+
+/// Leaves one group for each slot, in the order of the slots. Mostly they are like that already.
+fn join(groups: &mut Vec<OfSlot>) {
+    groups.sort_by_key(|(slot, _)| *slot);
+    groups.dedup_by(|(slot, later), (before, first)| {
+        if slot == before {
+            first.guards.append(&mut later.guards);
+            first.changes.append(&mut later.changes);
+        }
+        slot == before
+    });
 }

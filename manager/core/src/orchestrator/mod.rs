@@ -137,8 +137,8 @@ fn decide<'a>(
 
 /// Lets tasks that got their node in this step run, where nothing holds them back.
 pub fn promote_placed(draft: &mut Draft<'_>) {
-    let placed: Vec<TaskId> = draft.placed.keys().copied().collect();
-    for id in placed {
+    draft.placed.sort_unstable();
+    for (id, _) in draft.placed.clone() {
         if may_run(draft, id) {
             draft.promote(id);
         }
