@@ -60,8 +60,11 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         if room {
             self.act(facts);
             let live = facts.main.into_iter().chain(facts.next);
-            live.chain(facts.extra.iter().copied())
-                .for_each(|task| self.draft.stay(task.id));
+            for task in live.chain(facts.extra.iter().copied()) {
+                if self.draft.as_decided(task).plan.leaving.is_some() {
+                    self.draft.stay(task.id);
+                }
+            }
         }
         room
     }
@@ -288,8 +291,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
             .plan
             .node
             .filter(|node| home.is_some_and(|home| home != *node));
-        let template = self.scope.state.template_of(main);
-        if let (Some(node), Some(template)) = (node, template)
+        if let Some(node) = node
+            && let Some(template) = self.scope.state.template_of(main)
             && self.scope.standing(main).is_fine()
         {
             let names: Vec<String> = node_bound(template).map(str::to_owned).collect();
@@ -319,7 +322,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
             DesiredState::Ready => self.draft.waits_for(main.plan.service, main.plan.revision),
             _ => None,
         };
-        if main.plan.node.is_some() {
+        let said = self.draft.as_decided(main).plan.pending.as_deref();
+        if main.plan.node.is_some() && said != waits.as_ref() {
             self.draft.set_pending(main.id, waits);
         }
     }

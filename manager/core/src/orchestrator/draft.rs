@@ -139,6 +139,11 @@ impl<'a> Draft<'a> {
         self.tasks.get(&id).or_else(|| self.state.task(id))
     }
 
+    /// What has become of a stored task so far, for who has it at hand.
+    pub(super) fn as_decided<'t>(&'t self, stored: &'t Task) -> &'t Task {
+        self.tasks.get(&stored.id).map_or(stored, Arc::as_ref)
+    }
+
     /// A task to change.
     pub fn task_mut(&mut self, id: TaskId) -> Option<&mut Task> {
         let task = match self.tasks.entry(id) {
