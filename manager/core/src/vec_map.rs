@@ -3,43 +3,51 @@
 
 /// Values in the order of their keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct VecMap<K, V>(Vec<(K, V)>);
+pub(crate) struct VecMap<K, V> {
+    entries: Vec<(K, V)>,
+    /// The greatest key once more: who asks for a greater one does not wait for the list to come from memory.
+    last: Option<K>,
+}
 
-impl<K: Ord, V> VecMap<K, V> {
+impl<K: Ord + Copy, V> VecMap<K, V> {
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        self.find(key).ok().map(|at| &self.0[at].1)
+        self.find(key).ok().map(|at| &self.entries[at].1)
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.find(key).ok().map(|at| &mut self.0[at].1)
+        self.find(key).ok().map(|at| &mut self.entries[at].1)
     }
 
     /// The value of a key, which is `new` where it had none.
     pub(crate) fn or_insert(&mut self, key: K, new: V) -> &mut V {
         let at = self.find(&key).unwrap_or_else(|at| {
-            insert_tightly(&mut self.0, at, (key, new));
+            insert_tightly(&mut self.entries, at, (key, new));
+            self.last = self.last.max(Some(key));
             at
         });
-        &mut self.0[at].1
+        &mut self.entries[at].1
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
-        self.0.iter().map(|(_, value)| value)
+        self.entries.iter().map(|(_, value)| value)
     }
 
     /// Where a key is, or would be. Ids grow, so the end is looked at first.
     fn find(&self, key: &K) -> Result<usize, usize> {
-        match self.0.last() {
-            Some((last, _)) if last > key => self.0.binary_search_by(|(other, _)| other.cmp(key)),
-            Some((last, _)) if last == key => Ok(self.0.len() - 1),
-            _ => Err(self.0.len()),
+        match &self.last {
+            Some(last) if last > key => self.entries.binary_search_by(|(other, _)| other.cmp(key)),
+            Some(last) if last == key => Ok(self.entries.len() - 1),
+            _ => Err(self.entries.len()),
         }
     }
 }
 
 impl<K, V> Default for VecMap<K, V> {
     fn default() -> Self {
-        Self(Vec::new())
+        Self {
+            entries: Vec::new(),
+            last: None,
+        }
     }
 }
 

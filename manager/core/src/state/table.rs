@@ -164,8 +164,18 @@ impl<K: Ord + Copy, V: Ord + Copy> Lists<K, V> {
             self.0.insert(key, Arc::new(vec![value]));
             return;
         };
-        if let Err(at) = list.binary_search(&value) {
-            insert_tightly(Arc::make_mut(list), at, value);
+        // Ids grow, so the end is looked at first.
+        let found = match list.last() {
+            Some(last) if *last >= value => list.binary_search(&value),
+            _ => Err(list.len()),
+        };
+        let Err(at) = found else {
+            return;
+        };
+        match Arc::get_mut(list) {
+            Some(own) => insert_tightly(own, at, value),
+            // A plain copy would have no room, and be copied once more.
+            None => *list = Arc::new([&list[..at], &[value], &list[at..]].concat()),
         }
     }
 
