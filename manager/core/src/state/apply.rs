@@ -15,7 +15,7 @@ use super::answer::{Answer, GroupResult};
 use super::change::{Change, Group, Guard, Proposal, Touched};
 use super::conflict::Conflict;
 use super::event::Event;
-use super::object::{Object, ObjectKey};
+use super::object::ObjectKey;
 
 /// What became of a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,7 +56,8 @@ impl State {
         }
         let groups = proposal.groups.len();
         let (mut events, mut results) = (Vec::with_capacity(groups), Vec::with_capacity(groups));
-        let mut touched = BTreeSet::new();
+        // Hardly any proposal names something twice, and only in such a one it matters which group came first.
+        let mut touched = touches_twice(proposal).then(BTreeSet::new);
         let shared = Arc::new(proposal.cause.clone());
         for group in &proposal.groups {
             let own = group.cause.clone().map(Arc::new);
@@ -65,7 +66,7 @@ impl State {
                 now: proposal.now,
                 cause: own.unwrap_or_else(|| Arc::clone(&shared)),
             };
-            results.push(self.apply_group(&entry, group, &mut touched, &mut events));
+            results.push(self.apply_group(&entry, group, touched.as_mut(), &mut events));
         }
         if let (Some(request), true) = (proposal.request, results.iter().any(Result::is_ok)) {
             self.answers.keep(
@@ -110,13 +111,19 @@ impl State {
         &mut self,
         entry: &Entry,
         group: &Group,
-        touched: &mut BTreeSet<Touched>,
+        touched: Option<&mut BTreeSet<Touched>>,
         events: &mut Vec<Event>,
     ) -> GroupResult {
         for guard in &group.guards {
             self.check(guard)?;
         }
-        self.touch(group, touched)?;
+        match touched {
+            Some(touched) => self.touch(group, touched)?,
+            None => group
+                .changes
+                .iter()
+                .try_for_each(|change| self.check_possible(change))?,
+        }
         let mut written = Vec::with_capacity(group.changes.len());
         written.extend(
             group
@@ -150,11 +157,11 @@ impl State {
         match guard {
             Guard::At { key, version } => self.check_version(key, *version),
             Guard::StatusAt { key, version } => self.check_status_version(key, *version),
-            Guard::Absent(key) => match self.object(key) {
+            Guard::Absent(key) => match self.version(key) {
                 None => Ok(()),
                 Some(_) => Err(Conflict::Exists(key.clone())),
             },
-            Guard::Exists(key) => match self.object(key) {
+            Guard::Exists(key) => match self.version(key) {
                 Some(_) => Ok(()),
                 None => Err(Conflict::Missing(key.clone())),
             },
@@ -244,12 +251,12 @@ impl State {
     }
 
     fn check_status_version(&self, key: &ObjectKey, expected: u64) -> Result<(), Conflict> {
-        let found = match self.object(key) {
-            Some(Object::Task(task)) => task.status.version,
-            Some(Object::Node(node)) => node.status.version,
-            Some(_) => 0,
-            None => return Err(Conflict::Missing(key.clone())),
+        let found = match key {
+            ObjectKey::Task(id) => self.task(*id).map(|task| task.status.version),
+            ObjectKey::Node(id) => self.node(*id).map(|node| node.status.version),
+            _ => self.version(key).map(|_| 0),
         };
+        let found = found.ok_or_else(|| Conflict::Missing(key.clone()))?;
         if found == expected {
             return Ok(());
         }
@@ -260,8 +267,19 @@ impl State {
         })
     }
 
+    /// What every placement relies on is read in its place: to share an object is a write to it.
+    fn version(&self, key: &ObjectKey) -> Option<u64> {
+        Some(match key {
+            ObjectKey::Task(id) => self.task(*id)?.meta.version,
+            ObjectKey::Node(id) => self.node(*id)?.meta.version,
+            ObjectKey::Service(id) => self.service(*id)?.meta.version,
+            ObjectKey::Revision(id) => self.revision(*id)?.meta.version,
+            _ => self.object(key)?.meta().version,
+        })
+    }
+
     fn check_version(&self, key: &ObjectKey, expected: u64) -> Result<(), Conflict> {
-        match self.object(key).map(|object| object.meta().version) {
+        match self.version(key) {
             None => Err(Conflict::Missing(key.clone())),
             Some(found) if found == expected => Ok(()),
             Some(found) => Err(Conflict::Version {
@@ -281,6 +299,17 @@ impl State {
             _ => Ok(()),
         }
     }
+}
+
+fn touches_twice(proposal: &Proposal) -> bool {
+    let changes = proposal.groups.iter().flat_map(|group| &group.changes);
+    let touched = changes.map(Change::touches);
+    if touched.clone().is_sorted_by(|one, next| one < next) {
+        return false;
+    }
+    let mut touched: Vec<Touched> = touched.collect();
+    touched.sort();
+    touched.windows(2).any(|pair| pair[0] == pair[1])
 }
 
 #[cfg(test)]
