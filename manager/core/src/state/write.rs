@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, TaskId};
-use shoal_proto::node::NodeStatus;
+use shoal_proto::node::{Node, NodeStatus};
 use shoal_proto::object::Meta;
-use shoal_proto::task::TaskStatus;
+use shoal_proto::task::{Task, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 use super::State;
@@ -55,7 +55,7 @@ impl State {
             updated_at: entry.now,
             cause: Arc::clone(&entry.cause),
         };
-        let after = keep_status_half(before.as_ref(), object.clone()).with_meta(meta);
+        let after = as_stored(before.as_ref(), object, meta);
         self.touch_blobs(before.as_ref(), entry.now);
         self.touch_blobs(Some(&after), entry.now);
         self.replace(before.as_ref(), after.clone());
@@ -219,25 +219,41 @@ impl State {
     }
 }
 
-/// A task or node that is planned anew keeps what is known of it.
-fn keep_status_half(before: Option<&Object>, object: Object) -> Object {
-    match (before, object) {
-        (Some(Object::Task(stored)), Object::Task(mut task)) => {
-            Arc::make_mut(&mut task).status = merge::task_plan(&stored.status, &task.status);
-            Object::Task(task)
+/// An object as it is written. A task or node that is planned anew keeps what is known of it.
+fn as_stored(before: Option<&Object>, object: &Object, meta: Meta) -> Object {
+    match object {
+        Object::Task(task) => {
+            let status = match before {
+                Some(Object::Task(stored)) => merge::task_plan(&stored.status, &task.status),
+                _ => TaskStatus {
+                    version: 1,
+                    ..task.status.clone()
+                },
+            };
+            let (id, plan) = (task.id, task.plan.clone());
+            Object::from(Task {
+                id,
+                meta,
+                plan,
+                status,
+            })
         }
-        (Some(Object::Node(stored)), Object::Node(mut node)) => {
-            Arc::make_mut(&mut node).status = stored.status.clone();
-            Object::Node(node)
+        Object::Node(node) => {
+            let status = match before {
+                Some(Object::Node(stored)) => stored.status.clone(),
+                _ => NodeStatus {
+                    version: 1,
+                    ..node.status.clone()
+                },
+            };
+            let (id, plan) = (node.id, node.plan.clone());
+            Object::from(Node {
+                id,
+                meta,
+                plan,
+                status,
+            })
         }
-        (None, Object::Task(mut task)) => {
-            Arc::make_mut(&mut task).status.version = 1;
-            Object::Task(task)
-        }
-        (None, Object::Node(mut node)) => {
-            Arc::make_mut(&mut node).status.version = 1;
-            Object::Node(node)
-        }
-        (_, other) => other,
+        other => other.clone().with_meta(meta),
     }
 }
