@@ -21,8 +21,9 @@ impl World {
             };
             let told = before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run();
             let removed = after.plan.stop_reason.as_deref() == Some(&Reason::ServiceRemoved);
-            let ended = before.status.state.is_terminal();
-            if told && !removed && !ended && is_served_by_others(decided, after) {
+            // One that fails its health check has no answers that would be worth waiting for.
+            let serves = !before.status.state.is_terminal() && before.status.healthy != Some(false);
+            if told && !removed && serves && is_served_by_others(decided, after) {
                 self.check_senders(saw, before, now);
             }
         }
