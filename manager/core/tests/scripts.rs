@@ -93,7 +93,8 @@ fn difference(path: &Path, text: &str, played: &str) -> String {
     )
 }
 
-/// Stories of updates, restarts and drains. Where nodes are lost the times of a new leader are longer on purpose.
+/// Stories of updates, restarts and drains. Where nodes are lost or a deadline passes, the times of a new leader are longer
+/// on purpose.
 const CUT: [&str; 9] = [
     "crash_loop",
     "depends_on_update",
@@ -122,7 +123,7 @@ fn whenever_a_leader_is_lost_in_an_update_the_next_one_brings_it_to_the_same_end
             continue;
         }
         let text = std::fs::read_to_string(&path).expect("a script");
-        if text.contains("\nlose ") {
+        if text.contains("\nlose ") || name == "update_deadline" {
             continue;
         }
         let whole = play_with(&text, Story::new());

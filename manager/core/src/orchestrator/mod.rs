@@ -200,3 +200,6 @@ fn remove_all(draft: &mut Draft<'_>, service: ServiceId) {
         draft.stop_at_once(task.id, DesiredState::Remove, Reason::ServiceRemoved);
     }
 }
+
+#[cfg(test)]
+mod draft_test;
