@@ -329,7 +329,8 @@ fn canary(cluster: &Cluster) -> Result<()> {
     assert!(A_QUARTER.contains(&shares["2"]), "{shares:?}");
     run(cluster, &page[1])?;
     assert_eq!(share(cluster, 40)?, BTreeMap::from([("2".to_owned(), 40)]));
-    Ok(())
+    // The canary that is the first batch of an update: only one that has paused can be resumed.
+    run(cluster, &page[6]).map(drop)
 }
 
 /// Asks until `/tmp/stop` is there, and never again what has failed: a line in `/tmp/colours` for each request.
