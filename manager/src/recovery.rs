@@ -3,8 +3,8 @@
 //! The order is a file beside the log, carried out at the next start before any door opens: after a crash it is carried out
 //! again, and no other manager is heard in between.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -86,12 +86,7 @@ async fn is_there(raft: &RaftHandle, other: &raft::Manager) -> bool {
 
 /// Writes the order down.
 pub(crate) fn order(state_dir: &Path, survivor: &raft::Manager) -> io::Result<()> {
-    let beside = path_in(state_dir).with_extension("new");
-    let mut file = File::create(&beside)?;
-    file.write_all(&serde_json::to_vec(survivor)?)?;
-    file.sync_all()?;
-    fs::rename(beside, path_in(state_dir))?;
-    File::open(state_dir)?.sync_all()
+    raft::write_whole(&path_in(state_dir), &serde_json::to_vec(survivor)?)
 }
 
 /// The survivor, while an order is not carried out.
@@ -105,7 +100,7 @@ pub(crate) fn ordered(state_dir: &Path) -> io::Result<Option<raft::Manager>> {
 /// Strikes the order off, durably: it must not come back when there are other managers again.
 pub(crate) fn done(state_dir: &Path) -> io::Result<()> {
     fs::remove_file(path_in(state_dir))?;
-    File::open(state_dir)?.sync_all()
+    raft::sync_dir_of(&path_in(state_dir))
 }
 
 /// A new incarnation of the cluster, in which nobody manages but `survivor`.

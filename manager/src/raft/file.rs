@@ -177,3 +177,14 @@ pub(crate) fn sync_dir_of(path: &Path) -> io::Result<()> {
         .expect("a file of the data directory has a directory");
     File::open(dir)?.sync_all()
 }
+
+/// Replaces a private file, durably: a crash leaves what was there, or all of `content`.
+pub(crate) fn write_whole(path: &Path, content: &[u8]) -> io::Result<()> {
+    let beside = path.with_extension("new");
+    let mut file = open_private(&beside)?;
+    file.set_len(0)?;
+    io::Write::write_all(&mut file, content)?;
+    file.sync_all()?;
+    std::fs::rename(&beside, path)?;
+    sync_dir_of(path)
+}

@@ -3,7 +3,7 @@
 //! All that an unlock key opens lies in this one file, so that a crash leaves it all under the old key or under the new.
 
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use shoal_proto::cluster::Autolock;
 use shoal_proto::unlock_key::UnlockKey;
 use zeroize::{Zeroize, Zeroizing};
 
-use super::file::{open_private, sync_dir_of};
+use super::file::write_whole;
 use super::seal::{KEY_LEN, Key, SealError, Sealer};
 
 const MAGIC: &[u8; 8] = b"SHOALKEY";
@@ -180,17 +180,8 @@ fn write(path: &Path, content: &Content, unlock: Option<&UnlockKey>) -> Result<(
         Some(key) => (LOCKED, Zeroizing::new(Sealer::new(&key.0).seal(CONTEXT, &plain))),
         None => (OPEN, plain),
     };
-    let beside = path.with_extension("new");
-    let written = open_private(&beside).and_then(|mut file| {
-        file.set_len(0)?;
-        file.write_all(MAGIC)?;
-        file.write_all(&[format])?;
-        file.write_all(&body)?;
-        file.sync_all()?;
-        fs::rename(&beside, path)?;
-        sync_dir_of(path)
-    });
-    written.map_err(at(path))
+    let whole = Zeroizing::new([MAGIC.as_slice(), &[format], &body].concat());
+    write_whole(path, &whole).map_err(at(path))
 }
 
 fn at(path: &Path) -> impl FnOnce(io::Error) -> SealError {

@@ -32,6 +32,7 @@ mod types;
 pub use config::{MAX_ENTRY_BYTES, RaftConfig, SnapshotRule};
 pub use disk::{Full, Room};
 pub use error::{MembershipError, OpenError, ProposeError, ReadError};
+pub(crate) use file::{sync_dir_of, write_whole};
 pub use handle::{PeerMetrics, RaftHandle, RaftMetrics};
 pub use keyring::Keyring;
 pub use leadership::{Leadership, Mine};
