@@ -36,12 +36,16 @@ pub fn wanted(cluster: &Cluster) -> Digest {
 /// Whether the node's daemon of this role has to renew for the sake of the roots.
 #[must_use]
 pub fn is_behind(cluster: &Cluster, node: &Node, role: Role) -> bool {
+    lacks(cluster, wanted(cluster), node, role)
+}
+
+fn lacks(cluster: &Cluster, wanted: Digest, node: &Node, role: Role) -> bool {
     let keys = &node.plan.keys;
     let (key, held) = match role {
         Role::Manager => (keys.manager, keys.manager_roots),
         _ => (keys.agent, keys.agent_roots),
     };
-    key.is_some() && held.map_or(cluster.rotation.is_some(), |held| held != wanted(cluster))
+    key.is_some() && held.map_or(cluster.rotation.is_some(), |held| held != wanted)
 }
 
 /// Who signs for this role. Nobody waits for a workstation, so it is given at once what outlasts the rotation.
@@ -92,7 +96,9 @@ pub fn progress(state: &State) -> Option<String> {
 }
 
 fn waited_for<'a>(state: &'a State, cluster: &'a Cluster) -> impl Iterator<Item = &'a Node> {
-    let behind =
-        |node: &&Node| is_behind(cluster, node, Role::Worker) || is_behind(cluster, node, Role::Manager);
+    let wanted = wanted(cluster);
+    let behind = move |node: &&Node| {
+        lacks(cluster, wanted, node, Role::Worker) || lacks(cluster, wanted, node, Role::Manager)
+    };
     state.nodes().map(AsRef::as_ref).filter(behind)
 }

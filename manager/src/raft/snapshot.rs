@@ -148,11 +148,11 @@ impl Snapshots {
     /// Seals those that are kept with the key that is current. A damaged one that a newer has replaced is left.
     pub(crate) fn reseal(&self) -> io::Result<()> {
         let _turn = self.turn.lock().expect("no holder of this lock panics");
-        let newest = self.newest().map_err(io::Error::other)?;
-        for path in self.kept()? {
-            match self.inspect(&path) {
+        let kept = self.kept()?;
+        for path in &kept {
+            match self.inspect(path) {
                 Ok(stored) => self.write_anew(&stored)?,
-                Err(_) if newest.as_ref().is_some_and(|newest| path < newest.path) => {}
+                Err(_) if Some(path) != kept.last() => {}
                 Err(error) => return Err(io::Error::other(error)),
             }
         }
