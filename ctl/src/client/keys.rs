@@ -73,14 +73,7 @@ impl Cluster {
     /// # Errors
     /// When no manager answers, or the context is damaged.
     pub async fn ca(&mut self) -> anyhow::Result<CaStatus> {
-        let request = wire::GetClusterStatusRequest {
-            stale: false,
-            brief: true,
-        };
-        let answer = self
-            .call(request, async |c, r| c.get_cluster_status(r).await)
-            .await?;
-        let status = ca_status(answer.ca);
+        let status = ca_status(self.brief_status().await?.ca);
         if let Some(reached) = &self.address {
             self.target
                 .follow_roots(&self.channel, reached, &status.roots)

@@ -176,12 +176,16 @@ impl Cluster {
     /// # Errors
     /// When no manager leads.
     pub async fn newest_index(&mut self) -> anyhow::Result<u64> {
+        Ok(self.brief_status().await?.index)
+    }
+
+    async fn brief_status(&mut self) -> anyhow::Result<wire::ClusterStatus> {
         let request = wire::GetClusterStatusRequest {
             stale: false,
             brief: true,
         };
-        let answer = self.call(request, async |c, r| c.get_cluster_status(r).await);
-        Ok(answer.await?.index)
+        self.call(request, async |c, r| c.get_cluster_status(r).await)
+            .await
     }
 
     fn hear_of_managers(&mut self, metadata: &MetadataMap) {
