@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::ids::IdSource;
+use shoal_core::stack::outcome::follow;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal, State};
 use shoal_proto::cluster::{Cluster, REMOVED_NODES_MAX};
 use shoal_proto::id::NodeId;
 use shoal_proto::node::{Node, Role};
-use shoal_proto::object::{Cause, Kind};
+use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::control::stack_outcome::follow;
 use crate::ca::rotation;
 use crate::leader::LeaderHandle;
 use crate::machine::StateMachine;
@@ -26,8 +26,6 @@ const LOOK_AGAIN: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 /// A token past its time is remembered for so long, so that whoever uses it is told that it is too late.
 const TOKEN_GRACE_MS: u64 = 60 * 60 * 1_000;
-/// Members of a removed stack taken down in one entry.
-const MEMBERS_AT_ONCE: usize = 100;
 /// Blobs forgotten in one entry.
 const BLOBS_AT_ONCE: usize = 100;
 
@@ -75,7 +73,6 @@ async fn look(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result
         failed.extend(look_at_node(leader, raft, state, node).await.err());
     }
     failed.extend(follow_stacks(leader, raft, state).await.err());
-    failed.extend(take_down_stacks(leader, raft, state).await.err());
     failed.extend(rotate_root(leader, raft, state).await.err());
     failed.extend(clear_away(leader, raft, state).await.err());
     if failed.is_empty() {
@@ -123,41 +120,12 @@ async fn rotate_root(leader: &LeaderHandle, raft: &RaftHandle, state: &State) ->
     propose(leader, raft, group, "cluster ca --rotate".to_owned()).await
 }
 
-/// Each deployment is driven to an outcome, whoever asked for it and went away.
+/// Each deployment is driven to an outcome and each removal to its end, whoever asked for it and went away.
 async fn follow_stacks(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let mut ids = IdSource::from_entropy(rand::random());
     for stack in state.stacks() {
         if let Some((group, action)) = follow(state, &mut ids, leader.now(), stack) {
             propose(leader, raft, group, action).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Networks, secrets and configs of a stack that was removed go once nothing uses them, and what its history kept of
-/// services that are gone; the stack goes last.
-async fn take_down_stacks(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
-    for stack in state.stacks().filter(|stack| stack.removed_at.is_some()) {
-        let members: Vec<ObjectKey> = state.stack_members(stack.id).cloned().collect();
-        let left = members.iter().filter(|key| key.kind() != Kind::Service);
-        let free: Vec<&ObjectKey> = left.filter(|key| state.referrer(key).is_none()).collect();
-        let mut group = Group::new();
-        for key in free.iter().take(MEMBERS_AT_ONCE) {
-            if let Some(object) = state.object(key) {
-                group.guard(Guard::Unreferenced((*key).clone())).delete(object);
-            }
-        }
-        let history = state.only_named_by(&stack.revisions, &[]);
-        for revision in history.iter().take(MEMBERS_AT_ONCE) {
-            group.delete(revision.clone());
-        }
-        if members.is_empty() && history.is_empty() {
-            group
-                .guard(Guard::Unreferenced(ObjectKey::Stack(stack.id)))
-                .delete(stack.clone());
-        }
-        if !group.is_empty() {
-            propose(leader, raft, group, format!("stack rm {}", stack.name)).await?;
         }
     }
     Ok(())

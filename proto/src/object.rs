@@ -70,3 +70,22 @@ pub enum Kind {
     /// Credentials for a registry.
     Registry,
 }
+
+impl std::fmt::Display for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Cluster => "cluster",
+            Self::Node => "node",
+            Self::Service => "service",
+            Self::Revision => "revision",
+            Self::Slot => "slot",
+            Self::Task => "task",
+            Self::Network => "network",
+            Self::Secret => "secret",
+            Self::Config => "config",
+            Self::Volume => "volume",
+            Self::Stack => "stack",
+            Self::Registry => "registry",
+        })
+    }
+}

@@ -1,14 +1,18 @@
 #![doc = include_str!("../README.md")]
 
 pub mod allocator;
+pub mod content;
 pub mod dispatcher;
 pub mod ids;
 pub mod invariants;
 pub mod leader;
+pub mod network;
 pub mod orchestrator;
+pub mod plan;
 pub mod scheduler;
 pub mod service;
 pub mod simulate;
+pub mod stack;
 pub mod state;
 pub mod step;
 mod vec_map;

@@ -26,7 +26,7 @@ pub(super) async fn upload(
         group.change(Change::BlobChunk(change));
         let proposal = Proposal::new(api.inner.leader.now(), cause.clone(), vec![group]);
         for result in &api.propose(&proposal).await?.results {
-            result.as_ref().map_err(fault::conflict)?;
+            result.as_ref().map_err(fault::refused)?;
         }
     }
     Ok(Response::new(wire::BlobUploaded {

@@ -95,7 +95,7 @@ impl CaService {
             .map_err(|error| Status::internal(format!("the log's answer cannot be read: {error}")))?;
         for result in &reply.results {
             if let Err(conflict) = result {
-                return Err(fault::conflict(conflict));
+                return Err(fault::refused(conflict));
             }
         }
         Ok(())

@@ -4,33 +4,27 @@
 //!   itself is wrong. `FailedPrecondition`: not in this state of things. `Aborted`: it changed since it was read.
 //! - `ResourceExhausted`: over a limit, or no room on the disk. `Unavailable`: nobody leads; try again.
 
+use shoal_core::plan::{Ground, Refused};
 use shoal_core::state::{Conflict, EncodeError, ObjectKey, State};
 use tonic::Status;
 
 use crate::raft::{MembershipError, ProposeError, ReadError};
 
-/// Of a guard that did not hold.
-pub(crate) fn conflict(conflict: &Conflict) -> Status {
-    let text = conflict.to_string();
-    match conflict {
-        Conflict::Version { .. } | Conflict::Status { .. } => Status::aborted(text),
-        Conflict::Missing(_) => Status::not_found(text),
-        Conflict::Exists(_)
-        | Conflict::NameTaken { .. }
-        | Conflict::PortTaken { .. }
-        | Conflict::AddressTaken { .. }
-        | Conflict::SubnetTaken { .. } => Status::already_exists(text),
-        Conflict::Referenced { .. } | Conflict::BlobMissing(_) | Conflict::BlobUsed { .. } => {
-            Status::failed_precondition(text)
-        }
-        Conflict::BlobGap { .. } => Status::aborted(text),
-        Conflict::BlobDigest(_) => Status::invalid_argument(text),
-        Conflict::Limit { .. } => Status::resource_exhausted(text),
-        Conflict::ChangedTwice(_) => Status::invalid_argument(text),
+/// Of an order that the core refuses.
+pub(crate) fn refused(error: impl Into<Refused>) -> Status {
+    let Refused { ground, words } = error.into();
+    match ground {
+        Ground::Invalid => Status::invalid_argument(words),
+        Ground::Missing => Status::not_found(words),
+        Ground::Taken => Status::already_exists(words),
+        Ground::Unfit => Status::failed_precondition(words),
+        Ground::Passing => Status::aborted(words),
+        Ground::Limit => Status::resource_exhausted(words),
+        Ground::Broken => Status::internal(words),
     }
 }
 
-/// As [`conflict`], with the names that operators know beside the ids.
+/// Of a guard that did not hold, with the names that operators know beside the ids.
 pub(crate) fn conflict_in(state: &State, found: &Conflict) -> Status {
     match found {
         Conflict::Referenced { key, by } => Status::failed_precondition(format!(
@@ -43,7 +37,7 @@ pub(crate) fn conflict_in(state: &State, found: &Conflict) -> Status {
                 format!("name {name:?} is used already by {holder}: choose another, or remove that first");
             Status::already_exists(text)
         }
-        other => conflict(other),
+        other => refused(other),
     }
 }
 

@@ -5,13 +5,13 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use shoal_core::content::ContentId;
 use shoal_core::state::{State, fold_name};
-use shoal_proto::config::Config;
+use shoal_proto::content::Content;
 use shoal_proto::id::StackId;
 use shoal_proto::nearest::hint;
 use shoal_proto::network::Network;
 use shoal_proto::node::Node;
-use shoal_proto::secret::Secret;
 use shoal_proto::service::Service;
 use shoal_proto::stack::Stack;
 use shoal_proto::task::Task;
@@ -100,9 +100,17 @@ finders! {
     service_or_removed(services) -> Service, "service", |service| service.removed_at.is_none().then_some(service.name.as_str().into());
     task(tasks) -> Task, "task", |_| None;
     network(networks) -> Network, "network", |network| Some(network.spec.name.as_str().into());
-    secret(secrets) -> Secret, "secret", |secret| Some(secret.name.as_str().into());
-    config(configs) -> Config, "config", |config| Some(config.name.as_str().into());
     stack_or_removed(stacks) -> Stack, "stack", |stack| stack.removed_at.is_none().then_some(stack.name.as_str().into());
+}
+
+/// The secret or config that is meant.
+pub(crate) fn content<I: ContentId>(state: &State, wanted: &str) -> Result<Arc<Content<I>>, Status> {
+    let all = I::all(state).map(|object| Candidate {
+        id: object.id.to_string(),
+        name: Some(object.name.as_str().into()),
+        object,
+    });
+    find(I::NAME, wanted, &all.collect::<Vec<_>>())
 }
 
 /// The service that is meant; one that was removed is not.

@@ -30,17 +30,17 @@ const SERVICES_MAX: usize = 1_000;
 /// Watches open at once.
 pub(super) const WATCHERS_MAX: usize = 1_000;
 
-const KINDS: &[(&str, Kind)] = &[
-    ("node", Kind::Node),
-    ("service", Kind::Service),
-    ("revision", Kind::Revision),
-    ("task", Kind::Task),
-    ("network", Kind::Network),
-    ("secret", Kind::Secret),
-    ("config", Kind::Config),
-    ("volume", Kind::Volume),
-    ("stack", Kind::Stack),
-    ("cluster", Kind::Cluster),
+const KINDS: &[Kind] = &[
+    Kind::Node,
+    Kind::Service,
+    Kind::Revision,
+    Kind::Task,
+    Kind::Network,
+    Kind::Secret,
+    Kind::Config,
+    Kind::Volume,
+    Kind::Stack,
+    Kind::Cluster,
 ];
 
 pub(super) async fn watch(
@@ -88,15 +88,12 @@ pub(super) async fn watch(
 
 fn kinds(asked: &[String]) -> Result<BTreeSet<Kind>, Invalid> {
     if asked.is_empty() {
-        return Ok(KINDS.iter().map(|(_, kind)| *kind).collect());
+        return Ok(KINDS.iter().copied().collect());
     }
     let known = |name: &String| {
-        let found = KINDS
-            .iter()
-            .find(|(known, _)| known == name)
-            .map(|(_, kind)| *kind);
+        let found = KINDS.iter().find(|kind| kind.to_string() == *name).copied();
         found.ok_or_else(|| {
-            let all: Vec<&str> = KINDS.iter().map(|(name, _)| *name).collect();
+            let all: Vec<String> = KINDS.iter().map(Kind::to_string).collect();
             Invalid::new(
                 "kinds",
                 format!("{name:?} is not a kind: expected {}", all.join(", ")),
@@ -216,9 +213,8 @@ impl Watcher {
     fn message(&self, state: &State, event: &Event) -> Option<What> {
         let Some(object) = event.after() else {
             let key = event.key();
-            let (kind, _) = KINDS.iter().find(|(_, kind)| *kind == key.kind())?;
             return Some(What::Deleted(wire::Deleted {
-                kind: (*kind).to_owned(),
+                kind: key.kind().to_string(),
                 id: id_of(&key),
             }));
         };

@@ -5,6 +5,7 @@
 use std::sync::{Arc, PoisonError};
 
 use shoal_core::ids::IdSource;
+use shoal_core::plan::Plan;
 use shoal_core::state::{Conflict, Group, GroupResult, ObjectKey, Proposal, State, Written};
 use shoal_proto::id::RequestId;
 use shoal_proto::identity::Caller;
@@ -74,13 +75,6 @@ impl Intent {
 pub(crate) fn open<T>(request: Request<T>) -> Result<(Caller, T), Status> {
     let caller = Caller::from_request(&request)?.clone();
     Ok((caller, request.into_inner()))
-}
-
-/// What a write may use while it is planned.
-pub(crate) struct Plan<'a> {
-    pub(crate) state: &'a State,
-    pub(crate) ids: &'a mut IdSource,
-    pub(crate) now: Timestamp,
 }
 
 /// Whether the state that a write is planned against is known to be the newest.

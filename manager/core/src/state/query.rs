@@ -15,7 +15,7 @@ use shoal_proto::object::Kind;
 use shoal_proto::prefix::Prefix;
 use shoal_proto::registry::Registry;
 use shoal_proto::secret::Secret;
-use shoal_proto::service::{Protocol, Revision, Service, Slot, SlotKey, TaskTemplate};
+use shoal_proto::service::{Protocol, Revision, Service, ServiceSpec, Slot, SlotKey, TaskTemplate};
 use shoal_proto::stack::Stack;
 use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
@@ -210,6 +210,16 @@ impl State {
         self.revisions_of(service)
             .rev()
             .find(|revision| revision.digest == digest)
+    }
+
+    /// A service as somebody could ask for it.
+    #[must_use]
+    pub fn spec_of(&self, service: &Service) -> Option<ServiceSpec> {
+        Some(ServiceSpec {
+            name: service.name.clone(),
+            settings: service.settings.clone(),
+            template: TaskTemplate::clone(&self.revision(service.revision)?.template),
+        })
     }
 
     /// What a task is made of.

@@ -1,10 +1,11 @@
 //! Configs, where they are not like secrets: one is shown with its current bytes.
 
+use shoal_core::state::State;
+use shoal_proto::content::ContentVersion;
 use shoal_proto::id::ConfigId;
 use shoal_proto::wire;
-use tonic::Request;
+use tonic::{Request, Status};
 
-use super::versions::current_bytes;
 use super::{Answer, content};
 use crate::api::read::Freshness;
 use crate::api::{Api, refs};
@@ -24,10 +25,21 @@ pub(super) async fn list(
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::ConfigDetail> {
     let asked = request.into_inner();
     let view = api.view(Freshness::of(asked.stale)).await?;
-    let config = refs::config(&view.state, &asked.r#ref)?;
+    let config = refs::content::<ConfigId>(&view.state, &asked.r#ref)?;
     let data = current_bytes(&view.state, &config.versions)?;
     Ok(view.answer(wire::ConfigDetail {
         config: Some(config.as_ref().into()),
         data,
     }))
+}
+
+/// The bytes that whoever asks for them gets now.
+fn current_bytes(state: &State, versions: &[ContentVersion]) -> Result<Vec<u8>, Status> {
+    let current = versions
+        .last()
+        .ok_or_else(|| Status::internal("it has no version"))?;
+    let blob = state.blob(&current.digest).filter(|blob| blob.is_complete());
+    let blob =
+        blob.ok_or_else(|| Status::internal(format!("the bytes of version {} are missing", current.id)))?;
+    Ok(blob.bytes.0.to_vec())
 }

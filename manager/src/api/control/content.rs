@@ -1,23 +1,21 @@
 //! What operators do alike with secrets and configs: list, make of bytes that were uploaded before, remove when nothing
-//! uses them. A stack makes and changes them by the same rules.
+//! uses them.
 
 use std::sync::Arc;
 
+use shoal_core::content::{Bytes, ContentId, put_new};
 use shoal_core::state::{Group, Guard};
 use shoal_proto::content::Content;
-use shoal_proto::id::StackId;
-use shoal_proto::object::Meta;
 use shoal_proto::stack::ContentSpec;
 use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
 
 use super::Answer;
-use super::content_id::ContentId;
 use super::content_users::users;
-use super::versions::{Bytes, changed_versions};
+use crate::api::fault::refused;
 use crate::api::filters::Filters;
 use crate::api::read::{Freshness, View};
-use crate::api::write::{Intent, Plan, open};
+use crate::api::write::{Intent, open};
 use crate::api::{Api, refs};
 
 /// Those that pass the filters, who uses them, and the moment they were looked at.
@@ -60,7 +58,7 @@ pub(super) async fn create<I: ContentId>(
     let outcome = api
         .write(&intent, |plan| {
             let mut group = Group::new();
-            put_new::<I>(&mut group, plan, (&spec, Bytes::Uploaded), None)?;
+            put_new::<I>(&mut group, plan, (&spec, Bytes::Uploaded), None).map_err(refused)?;
             Ok(group)
         })
         .await?;
@@ -76,7 +74,7 @@ pub(super) async fn remove<I: ContentId>(
     let intent = Intent::new(&caller, &asked.request_id, what)?;
     let outcome = api
         .write(&intent, |plan| {
-            let content = I::find(plan.state, &asked.r#ref)?;
+            let content = refs::content::<I>(plan.state, &asked.r#ref)?;
             let mut group = Group::new();
             group
                 .guard(Guard::Unreferenced(content.id.key()))
@@ -85,45 +83,4 @@ pub(super) async fn remove<I: ContentId>(
         })
         .await?;
     Ok(Response::new(outcome.done()))
-}
-
-/// Makes one with its first version.
-pub(super) fn put_new<I: ContentId>(
-    group: &mut Group,
-    plan: &mut Plan<'_>,
-    (spec, bytes): (&ContentSpec, Bytes),
-    stack: Option<StackId>,
-) -> Result<I, Status> {
-    let versions = changed_versions::<I>(group, plan, (&[], spec), bytes)?;
-    let id = I::new(plan.ids, plan.now);
-    group.put(I::object(Arc::new(Content {
-        id,
-        meta: Meta::default(),
-        stack,
-        name: spec.name.clone(),
-        labels: spec.labels.clone(),
-        versions,
-    })));
-    Ok(id)
-}
-
-/// Brings one to what is asked for: other bytes make a new version. Says in a word what that does to it.
-pub(super) fn put_changed<I: ContentId>(
-    group: &mut Group,
-    plan: &mut Plan<'_>,
-    stored: &Content<I>,
-    (spec, bytes): (&ContentSpec, Bytes),
-) -> Result<&'static str, Status> {
-    let versions = changed_versions::<I>(group, plan, (&stored.versions, spec), bytes)?;
-    let is_new = versions != stored.versions;
-    let content = Content {
-        labels: spec.labels.clone(),
-        versions,
-        ..stored.clone()
-    };
-    if content == *stored {
-        return Ok("unchanged");
-    }
-    group.put(I::object(Arc::new(content)));
-    Ok(if is_new { "updated" } else { "relabelled" })
 }

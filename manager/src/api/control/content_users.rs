@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use shoal_core::content::ContentId;
 use shoal_core::state::State;
 use shoal_proto::content::Content;
 use shoal_proto::service::Revision;
 use shoal_proto::wire;
-
-use super::content_id::ContentId;
 
 /// Services by version, the newest version first.
 pub(super) fn users<I: ContentId>(state: &State, content: &Content<I>) -> Vec<wire::ContentUser> {

@@ -1,10 +1,9 @@
 //! Networks: they are made with their subnet, listed and removed; what was asked for never changes.
 
 use futures::future::join_all;
-use shoal_core::allocator::subnet::{self, SubnetError};
-use shoal_core::allocator::{address, overlay};
-use shoal_core::state::{Group, Guard, ObjectKey, State, fold_name};
-use shoal_proto::id::{NetworkId, StackId};
+use shoal_core::allocator::address;
+use shoal_core::network::made;
+use shoal_core::state::{Group, Guard, ObjectKey, State};
 use shoal_proto::network::{INGRESS_NAME, Network, NetworkSpec, OPTION_MTU, ingress_network};
 use shoal_proto::object::Kind;
 use shoal_proto::wire::{self, Invalid};
@@ -12,6 +11,7 @@ use tonic::{Request, Status};
 
 use super::Answer;
 use super::diagnosis::ask_one;
+use crate::api::fault::refused;
 use crate::api::filters::Filters;
 use crate::api::read::Freshness;
 use crate::api::write::{Intent, open};
@@ -79,7 +79,7 @@ pub(super) async fn create(api: &Api, request: Request<wire::CreateNetworkReques
         .write(&intent, |plan| {
             let mut group = Group::new();
             let id = plan.ids.network(plan.now);
-            group.put(made(plan.state, id, None, spec.clone())?);
+            group.put(made(plan.state, id, None, spec.clone()).map_err(refused)?);
             Ok(group)
         })
         .await?;
@@ -117,59 +117,6 @@ pub(super) async fn check_mtu(api: &Api, made: &[&NetworkSpec]) -> Result<(), St
         }
     }
     Ok(())
-}
-
-/// A new network with its subnet.
-pub(super) fn made(
-    state: &State,
-    id: NetworkId,
-    stack: Option<StackId>,
-    spec: NetworkSpec,
-) -> Result<Network, Status> {
-    if fold_name(&spec.name) == INGRESS_NAME {
-        return Err(Status::invalid_argument(format!(
-            "network name {INGRESS_NAME} is the cluster's own: choose another"
-        )));
-    }
-    if let (true, Some(cluster)) = (spec.is_encrypted(), state.cluster()) {
-        overlay::check_sealed(cluster.spec.overlay_subnet, &spec.name)
-            .map_err(|error| Status::failed_precondition(error.to_string()))?;
-    }
-    let subnet = subnet::choose(state, &spec).map_err(|error| refused(&error))?;
-    Ok(Network {
-        subnet: Some(subnet),
-        ..Network::new(id, stack, spec)
-    })
-}
-
-/// What is different, in the words of a Compose file.
-pub(super) fn differences(one: &NetworkSpec, other: &NetworkSpec) -> Vec<&'static str> {
-    let all = [
-        ("name", one.name != other.name),
-        ("labels", one.labels != other.labels),
-        ("driver", one.driver != other.driver),
-        ("driver_opts", one.driver_options != other.driver_options),
-        ("internal", one.internal != other.internal),
-        ("attachable", one.attachable != other.attachable),
-        ("subnet", one.subnet != other.subnet),
-        ("gateway", one.gateway != other.gateway),
-        ("enable_ipv6", one.ipv6 != other.ipv6),
-    ];
-    let different = all.into_iter().filter(|(_, different)| *different);
-    different.map(|(name, _)| name).collect()
-}
-
-fn refused(error: &SubnetError) -> Status {
-    let text = error.to_string();
-    match error {
-        SubnetError::Taken { .. } => Status::already_exists(text),
-        SubnetError::Exhausted { .. } => Status::resource_exhausted(text),
-        SubnetError::Invalid { .. }
-        | SubnetError::Six { .. }
-        | SubnetError::Size { .. }
-        | SubnetError::Gateway { .. }
-        | SubnetError::GatewayAlone { .. } => Status::invalid_argument(text),
-    }
 }
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> Answer<wire::Done> {

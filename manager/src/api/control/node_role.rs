@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use shoal_core::plan::Plan;
 use shoal_core::state::Group;
 use shoal_proto::cluster::Cluster;
 use shoal_proto::id::NodeId;
@@ -11,7 +12,6 @@ use shoal_proto::node::{Node, Role};
 use shoal_proto::wire::{self, session_down::Message};
 use tonic::Status;
 
-use crate::api::write::Plan;
 use crate::api::{Api, fault};
 use crate::ca::{Authority, one_use_token, open_token};
 

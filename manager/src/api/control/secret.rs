@@ -23,6 +23,6 @@ pub(super) async fn list(
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::Secret> {
     let asked = request.into_inner();
     let view = api.view(Freshness::of(asked.stale)).await?;
-    let secret = refs::secret(&view.state, &asked.r#ref)?;
+    let secret = refs::content::<SecretId>(&view.state, &asked.r#ref)?;
     Ok(view.answer(secret.as_ref().into()))
 }

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_core::allocator::port::PortError;
 use shoal_core::orchestrator::job;
 use shoal_core::orchestrator::scope::Scope;
-use shoal_core::service::resolve::ResolveError;
+use shoal_core::plan::Plan;
 use shoal_core::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::service::steer;
 use shoal_core::service::{Planned, doubts};
@@ -21,9 +20,10 @@ use tonic::{Request, Response, Status};
 
 use super::volume_found::{self, Found};
 use super::{Answer, registry, taken_ports};
+use crate::api::fault::refused;
 use crate::api::filters::Filters;
 use crate::api::read::Freshness;
-use crate::api::write::{Intent, Outcome, Plan, check_version, open};
+use crate::api::write::{Intent, Outcome, check_version, open};
 use crate::api::{Api, refs};
 
 /// Services of one call of scale.
@@ -189,7 +189,7 @@ pub(super) async fn create(
     };
     let outcome = api
         .write(&intent, |plan| {
-            let planned = revise::create(&mut asking(plan, &writer), spec.clone(), None).map_err(refused)?;
+            let planned = revise::create(&mut plan.by(&writer), spec.clone(), None).map_err(refused)?;
             let mut group = planned.group;
             volumes.adopt(plan, &mut group);
             registry::keep(&mut group, plan.state, asked.credential.as_ref())?;
@@ -301,7 +301,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
     let outcome = api
         .write(&intent, |plan| {
             let service = refs::service(plan.state, &asked.r#ref)?;
-            revise::remove(&mut asking(plan, &writer), service.id)
+            revise::remove(&mut plan.by(&writer), service.id)
                 .map(|planned| planned.group)
                 .map_err(refused)
         })
@@ -341,7 +341,7 @@ fn scaled(plan: &mut Plan<'_>, scales: &[wire::Scale], writer: &str) -> Result<G
             return Err(Invalid::new("scales", format!("service {} is named twice", service.name)).into());
         }
         seen.push(service.id);
-        let planned = revise::scale(&mut asking(plan, writer), service.id, one.replicas).map_err(refused)?;
+        let planned = revise::scale(&mut plan.by(writer), service.id, one.replicas).map_err(refused)?;
         all.guards.extend(planned.group.guards);
         all.changes.extend(planned.group.changes);
     }
@@ -374,7 +374,7 @@ async fn change(
                 service.meta.version,
             )?;
             meant = Some(service.id);
-            let planned = revise(&mut asking(plan, &writer), service.id).map_err(refused)?;
+            let planned = revise(&mut plan.by(&writer), service.id).map_err(refused)?;
             let mut group = planned.group;
             found.volumes.adopt(plan, &mut group);
             registry::keep(&mut group, plan.state, found.credential)?;
@@ -382,16 +382,6 @@ async fn change(
         })
         .await?;
     written(&outcome, meant)
-}
-
-/// The core's view of who asks.
-pub(super) fn asking<'a>(plan: &'a mut Plan<'_>, writer: &'a str) -> revise::Request<'a> {
-    revise::Request {
-        state: plan.state,
-        ids: plan.ids,
-        now: plan.now,
-        writer,
-    }
 }
 
 fn written(outcome: &Outcome, meant: Option<ServiceId>) -> Answer<wire::ServiceWritten> {
@@ -423,33 +413,6 @@ fn written(outcome: &Outcome, meant: Option<ServiceId>) -> Answer<wire::ServiceW
 }
 
 /// A refusal of the core, with its code.
-pub(super) fn refused(error: ReviseError) -> Status {
-    let text = error.to_string();
-    match error {
-        ReviseError::Spec(_) | ReviseError::Dependency(_) | ReviseError::Resolve(ResolveError::Ingress) => {
-            Status::invalid_argument(text)
-        }
-        ReviseError::Resolve(_) | ReviseError::Gone(_) | ReviseError::NoRevision { .. } => {
-            Status::not_found(text)
-        }
-        ReviseError::Port(error) => port_refused(&error),
-        ReviseError::Network(_) => Status::resource_exhausted(text),
-        ReviseError::NameUsed(_) => Status::already_exists(text),
-        ReviseError::Privileged { .. }
-        | ReviseError::NoPrevious(_)
-        | ReviseError::SameContent { .. }
-        | ReviseError::Steer(_)
-        | ReviseError::NotReplicated(_) => Status::failed_precondition(text),
-    }
-}
-
-fn port_refused(error: &PortError) -> Status {
-    match error {
-        PortError::Taken { .. } | PortError::OnNodes { .. } => Status::already_exists(error.to_string()),
-        _ => Status::resource_exhausted(error.to_string()),
-    }
-}
-
 #[cfg(test)]
 #[path = "service_test.rs"]
 mod tests;

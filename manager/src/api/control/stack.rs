@@ -2,23 +2,25 @@
 
 use std::sync::Arc;
 
+use shoal_core::plan::{Done, Plan};
 use shoal_core::service::doubts;
-use shoal_core::service::revise;
 use shoal_core::service::stop::Presence;
-use shoal_core::state::{Group, ObjectKey, State, Written};
+use shoal_core::stack::answer::{StackChange, StackDeployed};
+use shoal_core::stack::deploy::{Prune, StackOrder};
+use shoal_core::stack::rollback::{Motive, RollbackOrder};
+use shoal_core::stack::{self, Asker, StackPlan, Telling, live_services};
+use shoal_core::state::{ObjectKey, State, Written};
 use shoal_proto::stack::{Stack, StackSpec};
 use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
 
 use super::network::check_mtu;
-use super::service::{asking, refused, scope};
-use super::stack_draft::{Asker, StackPlan, Telling, live_services};
-use super::stack_plan::{Prune, StackOrder, deploy as plan_stack};
-use super::stack_rollback::{self, Motive, RollbackOrder};
-use super::{Answer, host_paths, registry, stack_places, stack_stop, taken_ports, volume_found};
+use super::service::scope;
+use super::{Answer, host_paths, registry, stack_answer, stack_places, taken_ports, volume_found};
+use crate::api::fault::refused;
 use crate::api::filters::Filters;
 use crate::api::read::Freshness;
-use crate::api::write::{Intent, Outcome, Plan, id_of, open};
+use crate::api::write::{Intent, Outcome, open};
 use crate::api::{Api, refs};
 
 pub(super) async fn list(api: &Api, request: Request<wire::ListRequest>) -> Answer<wire::ListStacksResponse> {
@@ -76,7 +78,7 @@ pub(super) async fn deploy(
     let mut tried = None;
     let mut answer = carry_out(api, &intent, &spec.name, |plan| {
         check_revision(plan.state, &spec.name, asked.if_revision)?;
-        let mut planned = plan_stack(plan, &order)?;
+        let mut planned = stack::deploy::deploy(plan, &order).map_err(refused)?;
         volumes.adopt(plan, &mut planned.group);
         if asked.dry_run {
             tried = Some((plan.state.clone(), planned.group.clone()));
@@ -123,14 +125,15 @@ pub(super) async fn rollback(
     let what = format!("stack rollback {}", asked.r#ref);
     let intent = Intent::new(&caller, &asked.request_id, what)?.only_planned_if(asked.dry_run);
     let writer = intent.writer();
-    let order = RollbackOrder {
-        stack: &asked.r#ref,
-        to: asked.to_revision,
-        motive: Motive::Asked(scope(asked.settings)),
-        asker: asker(&intent, &writer, asked.dry_run),
-    };
     carry_out(api, &intent, &asked.r#ref, |plan| {
-        stack_rollback::rollback(plan, &order)
+        let stack = refs::stack(plan.state, &asked.r#ref)?;
+        let order = RollbackOrder {
+            stack: &stack,
+            to: asked.to_revision,
+            motive: Motive::Asked(scope(asked.settings)),
+            asker: asker(&intent, &writer, asked.dry_run),
+        };
+        stack::rollback::rollback(plan, &order).map_err(refused)
     })
     .await
 }
@@ -145,7 +148,8 @@ pub(super) async fn restart(
     let writer = intent.writer();
     let asker = asker(&intent, &writer, false);
     carry_out(api, &intent, &asked.r#ref, |plan| {
-        stack_rollback::restart(plan, (&asked.r#ref, &asked.services), asker)
+        let stack = refs::stack(plan.state, &asked.r#ref)?;
+        stack::rollback::restart(plan, (&stack, &asked.services), asker).map_err(refused)
     })
     .await
 }
@@ -164,7 +168,8 @@ pub(super) async fn stop(api: &Api, request: Request<wire::StopStackRequest>) ->
     let writer = intent.writer();
     let asker = asker(&intent, &writer, false);
     carry_out(api, &intent, &asked.r#ref, |plan| {
-        stack_stop::stop(plan, (&asked.r#ref, &asked.services), presence, asker)
+        let stack = refs::stack(plan.state, &asked.r#ref)?;
+        stack::stop::stop(plan, (&stack, &asked.services), presence, asker).map_err(refused)
     })
     .await
 }
@@ -192,48 +197,42 @@ async fn carry_out(
             Ok(planned.group)
         })
         .await?;
-    let mut answer = match told {
+    let answer = match told {
         Some(told) => told,
         // Nothing was planned: the call is a repeat of one that was carried out.
         None => again(&outcome, stack)?,
     };
-    answer.index = outcome.index;
-    Ok(Response::new(answer))
+    Ok(Response::new(stack_answer::deployed(answer, outcome.index)))
 }
 
 /// What a call that was carried out before has changed.
-fn again(outcome: &Outcome, stack: &str) -> Result<wire::StackDeployed, Status> {
+fn again(outcome: &Outcome, stack: &str) -> Result<StackDeployed, Status> {
     let state = &outcome.state;
     let stack = refs::stack(state, stack)?;
     let change = |written: &Written| {
-        let (kind, name, removed) = match &written.key {
+        let (name, removed) = match &written.key {
             ObjectKey::Service(id) => {
                 let service = state.service(*id)?;
-                ("service", &service.name, service.removed_at.is_some())
+                (&service.name, service.removed_at.is_some())
             }
-            ObjectKey::Network(id) => ("network", &state.network(*id)?.spec.name, false),
-            ObjectKey::Secret(id) => ("secret", &state.secret(*id)?.name, false),
-            ObjectKey::Config(id) => ("config", &state.config(*id)?.name, false),
+            ObjectKey::Network(id) => (&state.network(*id)?.spec.name, false),
+            ObjectKey::Secret(id) => (&state.secret(*id)?.name, false),
+            ObjectKey::Config(id) => (&state.config(*id)?.name, false),
             _ => return None,
         };
         let what = match (removed, written.version) {
-            (true, _) => "removed",
-            (false, 1) => "created",
-            (false, _) => "updated",
+            (true, _) => Done::Removed,
+            (false, 1) => Done::Created,
+            (false, _) => Done::Updated,
         };
-        Some(wire::StackChange {
-            kind: kind.to_owned(),
-            name: name.clone(),
-            id: id_of(&written.key),
-            what: what.to_owned(),
-            ..wire::StackChange::default()
-        })
+        Some(StackChange::new(written.key.clone(), name, what))
     };
-    Ok(wire::StackDeployed {
-        id: stack.id.to_string(),
+    Ok(StackDeployed {
+        id: stack.id,
         revision: stack.revisions.last().map_or(0, |newest| newest.number),
         changes: outcome.written.iter().filter_map(change).collect(),
-        ..wire::StackDeployed::default()
+        warnings: Vec::new(),
+        names: None,
     })
 }
 
@@ -244,19 +243,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveRequest>) -> 
     let outcome = api
         .write(&intent, |plan| {
             let stack = refs::stack(plan.state, &asked.r#ref)?;
-            let mut group = Group::new();
-            for service in live_services(plan.state, stack.id) {
-                let planned = revise::remove(&mut asking(plan, &writer), service.id).map_err(refused)?;
-                group.guards.extend(planned.group.guards);
-                group.changes.extend(planned.group.changes);
-            }
-            // Networks, secrets and configs go when the last task that uses them has ended: the keeper sees to it.
-            let removed_at = Some(plan.now);
-            group.put(Stack {
-                removed_at,
-                ..Stack::clone(&stack)
-            });
-            Ok(group)
+            stack::remove::remove(plan, &stack, &writer).map_err(refused)
         })
         .await?;
     Ok(Response::new(outcome.done()))

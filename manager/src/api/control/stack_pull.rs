@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_core::stack::deploy::{Prune, StackOrder, deploy};
+use shoal_core::stack::{Asker, Telling, live_services};
 use shoal_core::state::{Proposal, State};
 use shoal_proto::container::PullPolicy;
 use shoal_proto::id::NodeId;
@@ -14,10 +16,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::host_paths::takers;
-use super::stack_draft::{Asker, Telling, live_services};
-use super::stack_plan::{Prune, StackOrder, deploy};
 use super::{Answer, Answers};
 use crate::api::dispatcher::{BulkAnswer, Question, ask};
+use crate::api::fault::refused;
 use crate::api::logs::READERS_MAX;
 use crate::api::read::Freshness;
 use crate::api::write::{Intent, open};
@@ -94,7 +95,7 @@ async fn planned(api: &Api, intent: &Intent, spec: &StackSpec) -> Result<State, 
     };
     let mut after = None;
     api.write(intent, |plan| {
-        let group = deploy(plan, &order)?.group;
+        let group = deploy(plan, &order).map_err(refused)?.group;
         let mut state = plan.state.clone();
         let proposal = Proposal::new(plan.now, intent.cause.clone(), vec![group.clone()]);
         state.apply(state.index() + 1, &proposal);

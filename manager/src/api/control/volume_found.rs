@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use shoal_core::orchestrator::evict::is_lost;
+use shoal_core::plan::Plan;
 use shoal_core::scheduler::filter::Request as Fit;
 use shoal_core::scheduler::volumes::node_bound;
 use shoal_core::state::{Group, State};
@@ -16,7 +17,6 @@ use tonic::Status;
 use super::volume::ask_all;
 use super::volume_rows::Heard;
 use crate::api::Api;
-use crate::api::write::Plan;
 
 /// What was found, by name and node.
 #[derive(Debug, Clone, Default)]

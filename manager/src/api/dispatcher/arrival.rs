@@ -119,7 +119,7 @@ pub(super) async fn announce(api: &Api, node: NodeId, hello: &Hello) -> Result<u
     };
     let reply = api.propose(&Proposal::new(now, cause, vec![group])).await?;
     for result in &reply.results {
-        result.as_ref().map_err(fault::conflict)?;
+        result.as_ref().map_err(fault::refused)?;
     }
     Ok(epoch)
 }

@@ -202,7 +202,7 @@ impl Inbox {
             .propose(&Proposal::new(self.api.inner.leader.now(), cause, vec![group]))
             .await?;
         for result in &reply.results {
-            result.as_ref().map_err(fault::conflict)?;
+            result.as_ref().map_err(fault::refused)?;
         }
         Ok(())
     }

@@ -3,8 +3,6 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use shoal_core::ids::IdSource;
-use shoal_core::state::{Object, ObjectKey, State};
 use shoal_proto::config::{CONFIG_BYTES_MAX, Config};
 use shoal_proto::container::ContainerSpec;
 use shoal_proto::content::Content;
@@ -12,23 +10,29 @@ use shoal_proto::id::{ConfigId, SecretId, VersionId};
 use shoal_proto::object::Kind;
 use shoal_proto::secret::{SECRET_BYTES_MAX, Secret};
 use shoal_proto::time::Timestamp;
-use tonic::Status;
 
-use crate::api::refs;
+use crate::ids::IdSource;
+use crate::state::{Object, ObjectKey, State};
 
 /// The id of a secret, or of a config.
-pub(super) trait ContentId: Copy + Display + PartialEq + Send + Sync + 'static {
+pub trait ContentId: Copy + Display + PartialEq + Send + Sync + 'static {
+    /// Which of the two.
     const KIND: Kind;
+    /// The same, in a word.
     const NAME: &'static str;
+    /// Of one version.
     const BYTES_MAX: usize;
 
+    /// One that nothing has yet.
     fn new(ids: &mut IdSource, now: Timestamp) -> Self;
+    /// As the state knows it.
     fn key(self) -> ObjectKey;
+    /// As the state holds it.
     fn object(content: Arc<Content<Self>>) -> Object;
+    /// All of its kind.
     fn all(state: &State) -> impl Iterator<Item = &Arc<Content<Self>>>;
+    /// The one of this name.
     fn named<'a>(state: &'a State, name: &str) -> Option<&'a Arc<Content<Self>>>;
-    /// The one that an operator means.
-    fn find(state: &State, wanted: &str) -> Result<Arc<Content<Self>>, Status>;
     /// The versions of it that a container sees.
     fn versions_in(self, container: &ContainerSpec) -> Vec<VersionId>;
 }
@@ -56,10 +60,6 @@ impl ContentId for SecretId {
 
     fn named<'a>(state: &'a State, name: &str) -> Option<&'a Arc<Secret>> {
         state.secret_named(name)
-    }
-
-    fn find(state: &State, wanted: &str) -> Result<Arc<Secret>, Status> {
-        refs::secret(state, wanted)
     }
 
     fn versions_in(self, container: &ContainerSpec) -> Vec<VersionId> {
@@ -91,10 +91,6 @@ impl ContentId for ConfigId {
 
     fn named<'a>(state: &'a State, name: &str) -> Option<&'a Arc<Config>> {
         state.config_named(name)
-    }
-
-    fn find(state: &State, wanted: &str) -> Result<Arc<Config>, Status> {
-        refs::config(state, wanted)
     }
 
     fn versions_in(self, container: &ContainerSpec) -> Vec<VersionId> {

@@ -4,25 +4,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_core::ids::IdSource;
-use shoal_core::service::revise::{self, ReviseError};
-use shoal_core::service::{Effect, Planned};
-use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal, State, fold_name};
 use shoal_proto::id::{RevisionId, ServiceId, StackId};
 use shoal_proto::object::Cause;
-use shoal_proto::service::{Service, ServiceSettings, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{Service, ServiceSettings};
 use shoal_proto::time::Timestamp;
-use shoal_proto::wire;
-use tonic::{Code, Status};
 
-use super::service::refused;
-use super::stack_detail;
-use crate::api::fault;
-use crate::api::write::Plan;
+use super::answer::{StackChange, StackDeployed};
+use super::detail;
+use crate::ids::IdSource;
+use crate::plan::{Done, Ground, Plan, Refused};
+use crate::service::revise::{self, ReviseError};
+use crate::service::{Effect, Planned};
+use crate::state::{Change, Group, Guard, ObjectKey, Proposal, State, fold_name};
 
 /// How much is told of what is done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Telling {
+pub enum Telling {
     /// What happened to each thing.
     Outcome,
     /// And how each service is and would be: nothing is written, and bytes need not be there.
@@ -31,31 +28,35 @@ pub(super) enum Telling {
 
 /// Who asks, and how much is told.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Asker<'a> {
-    pub(super) writer: &'a str,
-    pub(super) cause: &'a Cause,
-    pub(super) telling: Telling,
+pub struct Asker<'a> {
+    /// In whose name settings are written.
+    pub writer: &'a str,
+    /// What the proposal will carry.
+    pub cause: &'a Cause,
+    /// How much.
+    pub telling: Telling,
 }
 
-/// What to propose, and what is answered once it is done.
+/// An order that was planned.
 #[derive(Debug)]
-pub(super) struct StackPlan {
-    pub(super) group: Group,
-    pub(super) answer: wire::StackDeployed,
+pub struct StackPlan {
+    /// What to propose.
+    pub group: Group,
+    /// What is answered once that is done.
+    pub answer: StackDeployed,
 }
 
 /// What was decided so far, and the state as it would be then.
 pub(super) struct Draft<'a> {
     pub(super) scratch: State,
     pub(super) group: Group,
-    pub(super) changes: Vec<wire::StackChange>,
+    pub(super) changes: Vec<StackChange>,
     /// What else whoever asked should know.
     pub(super) warnings: Vec<String>,
     pub(super) stack: StackId,
     pub(super) asker: Asker<'a>,
     before: &'a State,
     now: Timestamp,
-    told: Vec<Arc<TaskTemplate>>,
     /// Folded names of services that were there before and get new tasks.
     rolled: BTreeSet<String>,
 }
@@ -71,44 +72,36 @@ impl<'a> Draft<'a> {
             asker,
             before: plan.state,
             now: plan.now,
-            told: Vec::new(),
             rolled: BTreeSet::new(),
         }
     }
 
     /// Takes a part over, tried on the copy first.
-    pub(super) fn take(&mut self, part: Group) -> Result<(), Status> {
+    pub(super) fn take(&mut self, part: Group) -> Result<(), Refused> {
         if part.is_empty() {
             return Ok(());
         }
         let proposal = Proposal::new(self.now, self.asker.cause.clone(), vec![part.clone()]);
         let applied = self.scratch.apply(self.scratch.index() + 1, &proposal);
         for result in &applied.results {
-            result.as_ref().map_err(fault::conflict)?;
+            result.as_ref()?;
         }
         self.group.guards.extend(part.guards);
         self.group.changes.extend(part.changes);
         Ok(())
     }
 
-    pub(super) fn note(&mut self, kind: &str, name: &str, id: impl ToString, what: &str) {
-        let (kind, name, what) = (kind.to_owned(), name.to_owned(), what.to_owned());
-        self.changes.push(wire::StackChange {
-            kind,
-            name,
-            id: id.to_string(),
-            what,
-            ..wire::StackChange::default()
-        });
+    pub(super) fn note(&mut self, key: ObjectKey, name: &str, what: Done) {
+        self.changes.push(StackChange::new(key, name, what));
     }
 
     /// Plans a change of one service on the copy, takes it over and notes `what` happened, unless nothing did.
     pub(super) fn revise(
         &mut self,
         ids: &mut IdSource,
-        (name, what): (&str, &str),
+        (name, what): (&str, Done),
         change: impl FnOnce(&mut revise::Request<'_>) -> Result<Planned, ReviseError>,
-    ) -> Result<Effect, Status> {
+    ) -> Result<Effect, Refused> {
         let planned = change(&mut revise::Request {
             state: &self.scratch,
             ids,
@@ -116,8 +109,8 @@ impl<'a> Draft<'a> {
             writer: self.asker.writer,
         });
         let planned = planned.map_err(|error| {
-            let status = refused(error);
-            Status::new(status.code(), format!("service {name}: {}", status.message()))
+            let Refused { ground, words } = error.into();
+            ground.refuse(format!("service {name}: {words}"))
         })?;
         let Planned {
             service,
@@ -126,11 +119,11 @@ impl<'a> Draft<'a> {
         } = planned;
         self.take(group)?;
         let what = if effect == Effect::Unchanged {
-            "unchanged"
+            Done::Unchanged
         } else {
             what
         };
-        self.note("service", &service.name, service.id, what);
+        self.note(ObjectKey::Service(service.id), &service.name, what);
         if effect == Effect::Rollout && self.before.service(service.id).is_some() {
             self.rolled.insert(fold_name(&service.name));
         }
@@ -159,16 +152,13 @@ impl<'a> Draft<'a> {
     /// Adds to the last change how its service is and would be.
     fn tell_how(&mut self, id: ServiceId, effect: Effect) {
         let stored = self.before.service(id);
-        let before = stored.and_then(|stored| spec_of(self.before, stored));
+        let before = stored.and_then(|stored| self.before.spec_of(stored));
         let live = self.scratch.service(id).filter(|one| one.removed_at.is_none());
-        let after = live.and_then(|live| spec_of(&self.scratch, live));
-        for (_, template) in [&before, &after].into_iter().flatten() {
-            self.told.push(template.clone());
-        }
+        let after = live.and_then(|live| self.scratch.spec_of(live));
         if let Some(change) = self.changes.last_mut() {
             change.rolls = effect == Effect::Rollout && before.is_some() && after.is_some();
-            change.before = before.map(|(spec, _)| spec);
-            change.after = after.map(|(spec, _)| spec);
+            change.before = before;
+            change.after = after;
         }
     }
 
@@ -180,18 +170,18 @@ impl<'a> Draft<'a> {
         };
         let both = digest(self.before).zip(digest(&self.scratch));
         if let (Some(change), Some((before, after))) = (self.changes.last_mut(), both) {
-            change.digest = (before != after).then_some(wire::DigestChange { before, after });
+            change.digest = (before != after).then_some((before, after));
         }
     }
 
     /// A thing of this name that is not the stack's is not taken over.
-    pub(super) fn check_owner(&self, kind: &str, name: &str, owner: Option<StackId>) -> Result<(), Status> {
+    pub(super) fn check_owner(&self, kind: &str, name: &str, owner: Option<StackId>) -> Result<(), Refused> {
         if owner == Some(self.stack) {
             return Ok(());
         }
         let whose = match owner.and_then(|owner| self.scratch.stack(owner)) {
             Some(stack) if stack.removed_at.is_some() => {
-                return Err(Status::aborted(format!(
+                return Err(Ground::Passing.refuse(format!(
                     "{kind} {name} belongs to stack {}, which is still being removed: try again when it is gone",
                     stack.name
                 )));
@@ -199,7 +189,7 @@ impl<'a> Draft<'a> {
             Some(stack) => format!("belongs to stack {}", stack.name),
             None => "belongs to no stack".to_owned(),
         };
-        Err(Status::already_exists(format!(
+        Err(Ground::Taken.refuse(format!(
             "{kind} {name} exists already and {whose}: choose another name, or remove it"
         )))
     }
@@ -209,12 +199,12 @@ impl<'a> Draft<'a> {
         &mut self,
         ids: &mut IdSource,
         named: &BTreeSet<String>,
-    ) -> Result<(), Status> {
+    ) -> Result<(), Refused> {
         for service in self.live_services() {
             if named.contains(&fold_name(&service.name)) {
                 continue;
             }
-            self.revise(ids, (&service.name, "removed"), |request| {
+            self.revise(ids, (&service.name, Done::Removed), |request| {
                 revise::remove(request, service.id)
             })?;
         }
@@ -235,15 +225,18 @@ impl<'a> Draft<'a> {
 
     /// The whole, with the number of the stack's newest revision once it is done. What goes is told last.
     pub(super) fn finish(mut self, revision: u64) -> StackPlan {
-        self.changes.sort_by_key(|change| change.what == "removed");
-        let names = stack_detail::names(&self.scratch, self.told.iter().map(AsRef::as_ref));
-        let answer = wire::StackDeployed {
-            id: self.stack.to_string(),
+        self.changes.sort_by_key(|change| change.what == Done::Removed);
+        let told = self
+            .changes
+            .iter()
+            .flat_map(|change| [&change.before, &change.after]);
+        let names = detail::names(&self.scratch, told.flatten().map(|spec| &spec.template));
+        let answer = StackDeployed {
+            id: self.stack,
             revision,
             changes: std::mem::take(&mut self.changes),
             warnings: std::mem::take(&mut self.warnings),
             names: (self.asker.telling == Telling::Plan).then_some(names),
-            ..wire::StackDeployed::default()
         };
         StackPlan {
             group: self.whole(),
@@ -284,13 +277,13 @@ impl<'a> Draft<'a> {
 /// may have given it up by then.
 pub(super) fn each_in_turn<T: Copy>(
     all: impl IntoIterator<Item = T>,
-    mut act: impl FnMut(T) -> Result<(), Status>,
-) -> Result<(), Status> {
+    mut act: impl FnMut(T) -> Result<(), Refused>,
+) -> Result<(), Refused> {
     let mut again = Vec::new();
     for one in all {
         match act(one) {
             // Others may need one that has to wait.
-            Err(refused) if refused.code() == Code::AlreadyExists || !again.is_empty() => again.push(one),
+            Err(refused) if refused.ground == Ground::Taken || !again.is_empty() => again.push(one),
             done => done?,
         }
     }
@@ -298,7 +291,8 @@ pub(super) fn each_in_turn<T: Copy>(
 }
 
 /// Services of a stack that were not removed.
-pub(super) fn live_services(state: &State, stack: StackId) -> Vec<Arc<Service>> {
+#[must_use]
+pub fn live_services(state: &State, stack: StackId) -> Vec<Arc<Service>> {
     let services = state.stack_members(stack).filter_map(|key| match key {
         ObjectKey::Service(id) => state.service(*id),
         _ => None,
@@ -307,15 +301,4 @@ pub(super) fn live_services(state: &State, stack: StackId) -> Vec<Arc<Service>> 
         .filter(|service| service.removed_at.is_none())
         .cloned()
         .collect()
-}
-
-/// A service as somebody could ask for it, and what its tasks are made of.
-fn spec_of(state: &State, service: &Service) -> Option<(wire::ServiceSpec, Arc<TaskTemplate>)> {
-    let template = state.revision(service.revision)?.template.clone();
-    let spec = ServiceSpec {
-        name: service.name.clone(),
-        settings: service.settings.clone(),
-        template: TaskTemplate::clone(&template),
-    };
-    Some(((&spec).into(), template))
 }

@@ -1,18 +1,18 @@
 //! What a deployment becomes, tried on a state.
 
-use shoal_core::service::revise::RollbackScope;
-use shoal_core::state::Group;
 use shoal_proto::dependency::{Condition, Dependency};
 use shoal_proto::digest::Digest;
 use shoal_proto::network::NetworkSpec;
 use shoal_proto::service::{Mode, NetworkTarget};
 use shoal_proto::stack::{Stack, StackSpec};
 use shoal_proto::time::Timestamp;
-use tonic::Code;
 
 use super::Prune;
-use crate::api::control::stack_draft::Telling;
-use crate::api::control::stack_house::{House, house_with_shop, replicas, service, shop, told};
+use crate::plan::Ground;
+use crate::service::revise::RollbackScope;
+use crate::stack::draft::Telling;
+use crate::stack::house::{House, house_with_shop, replicas, service, shop, told};
+use crate::state::Group;
 
 #[test]
 fn everything_of_a_new_stack_is_made_in_one_transaction_and_refers_to_itself() {
@@ -164,16 +164,16 @@ fn a_refused_part_refuses_the_whole_and_says_which() {
     let (mut house, mut spec) = house_with_shop();
     spec.services[1].template.placement.constraints = vec!["node.colour == red".to_owned()];
     let error = house.deploy(&spec, Prune::Nothing).unwrap_err();
-    assert_eq!(error.code(), Code::InvalidArgument);
-    assert!(error.message().starts_with("service shop_api: "), "{error}");
+    assert_eq!(error.ground, Ground::Invalid);
+    assert!(error.words.starts_with("service shop_api: "), "{error}");
 
     let mut other = spec.clone();
     other.name = "other".to_owned();
     let error = house.deploy(&other, Prune::Nothing).unwrap_err();
-    assert_eq!(error.code(), Code::AlreadyExists);
+    assert_eq!(error.ground, Ground::Taken);
     assert!(
         error
-            .message()
+            .words
             .contains("network shop_net exists already and belongs to stack shop"),
         "{error}"
     );
@@ -191,7 +191,7 @@ fn what_is_still_being_removed_is_waited_for_and_not_named_anew() {
     let error = house.deploy(&spec, Prune::Nothing).unwrap_err();
     let wanted =
         "network shop_net belongs to stack shop, which is still being removed: try again when it is gone";
-    assert_eq!((error.code(), error.message()), (Code::Aborted, wanted));
+    assert_eq!((error.ground, error.words.as_str()), (Ground::Passing, wanted));
 }
 
 #[test]
@@ -201,8 +201,8 @@ fn a_secret_whose_bytes_were_not_uploaded_is_refused() {
     let error = house
         .deploy(&shop(Digest::of(b"never sent"), config), Prune::Nothing)
         .unwrap_err();
-    assert_eq!(error.code(), Code::FailedPrecondition);
-    assert!(error.message().contains("upload it first"), "{error}");
+    assert_eq!(error.ground, Ground::Unfit);
+    assert!(error.words.contains("upload it first"), "{error}");
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn a_network_that_would_get_ipv6_is_refused_with_what_is_different() {
     spec.networks[0].ipv6 = true;
     let error = house.deploy(&spec, Prune::Nothing).unwrap_err();
     let wanted = "network shop_net exists with other settings (enable_ipv6), and a network never changes";
-    assert!(error.message().contains(wanted), "{error}");
+    assert!(error.words.contains(wanted), "{error}");
 }
 
 #[test]
@@ -241,11 +241,9 @@ fn a_subnet_of_another_stack_is_refused_with_its_network() {
     spec.networks[0].name = "other_net".to_owned();
     spec.networks[0].subnet = "10.128.4.0/24".to_owned();
     let error = house.deploy(&spec, Prune::Nothing).unwrap_err();
-    assert_eq!(error.code(), Code::AlreadyExists);
+    assert_eq!(error.ground, Ground::Taken);
     assert!(
-        error
-            .message()
-            .contains("overlaps 10.128.0.0/20 of network shop_net"),
+        error.words.contains("overlaps 10.128.0.0/20 of network shop_net"),
         "{error}"
     );
 }
@@ -264,21 +262,16 @@ fn a_plan_tells_how_each_service_would_be_and_needs_no_bytes() {
         .iter()
         .find(|one| told(one) == "updated service shop_web")
         .unwrap();
-    let used = |spec: &Option<shoal_proto::wire::ServiceSpec>| {
-        let template = spec.as_ref().unwrap().template.as_ref().unwrap();
-        let secret = &template.container.as_ref().unwrap().secrets[0];
+    let used = |spec: &Option<shoal_proto::service::ServiceSpec>| {
+        let secret = &spec.as_ref().unwrap().template.container.secrets[0];
         answer.names.as_ref().unwrap().versions[secret.version.as_ref().unwrap()]
     };
     assert_eq!((used(&web.before), used(&web.after)), (1, 2));
     assert!(web.rolls);
-    let unchanged = answer.changes.iter().find(|one| one.kind == "config").unwrap();
+    let unchanged = answer.changes.iter().find(|one| one.name == "shop_conf").unwrap();
     assert!(told(unchanged).starts_with("unchanged") && unchanged.after.is_none());
     let outcome = house.order(&spec, Prune::Nothing, Telling::Outcome).unwrap_err();
-    assert_eq!(
-        outcome.code(),
-        Code::FailedPrecondition,
-        "a deployment does need them"
-    );
+    assert_eq!(outcome.ground, Ground::Unfit, "a deployment does need them");
 }
 
 #[test]
@@ -333,7 +326,7 @@ fn settings_that_somebody_changed_are_set_back_but_for_the_number_of_replicas() 
         .unwrap();
     let set_back = web.set_back.iter();
     let set_back: Vec<_> = set_back
-        .map(|one| (&*one.setting, &*one.writer, one.changed_at_ms))
+        .map(|one| (&*one.setting, &*one.writer, one.changed_at.as_ms()))
         .collect();
     assert_eq!(set_back, [("labels", "ann", 1_000), ("restart", "ann", 1_000)]);
     assert_eq!(web.scaled_by.as_deref(), Some("ann"));
@@ -353,7 +346,7 @@ fn a_deployment_tells_both_digests_of_an_image_that_is_another_now() {
     spec.services[0].template.container.image_digest = Some(after.clone());
     let done = house.order(&spec, Prune::Nothing, Telling::Outcome).unwrap();
     let digests = done.answer.changes.into_iter().filter_map(|one| one.digest);
-    let digests: Vec<_> = digests.map(|digest| (digest.before, digest.after)).collect();
+    let digests: Vec<_> = digests.collect();
     assert_eq!(digests, [(before, after)]);
 }
 
@@ -431,17 +424,17 @@ fn services_that_wait_for_each_other_are_refused_before_anything_is_written() {
     spec.services[2].settings.depends_on = vec![Dependency::on("shop_app", Condition::Started)];
     let index = house.state.index();
     let error = house.deploy(&spec, Prune::Nothing).unwrap_err();
-    assert_eq!(error.code(), Code::InvalidArgument);
+    assert_eq!(error.ground, Ground::Invalid);
     assert!(
         error
-            .message()
+            .words
             .contains("these wait for each other: shop_app → shop_migrate → shop_db → shop_app"),
         "{error}"
     );
     spec.services[2].settings.depends_on = vec![Dependency::on("shop_cache", Condition::Started)];
     let error = house.deploy(&spec, Prune::Nothing).unwrap_err();
     assert!(
-        error.message().contains("shop_cache, which does not exist"),
+        error.words.contains("shop_cache, which does not exist"),
         "{error}"
     );
     assert_eq!(house.state.index(), index);

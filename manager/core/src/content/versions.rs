@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use shoal_core::state::{Group, Guard, State};
 use shoal_proto::content::ContentVersion;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::VersionId;
 use shoal_proto::stack::ContentSpec;
-use tonic::Status;
 
-use super::content_id::ContentId;
-use crate::api::write::Plan;
+use super::id::ContentId;
+use crate::plan::{Ground, Plan, Refused};
+use crate::state::{Group, Guard, State};
 
 /// Whether bytes must be here already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Bytes {
+pub enum Bytes {
+    /// They must.
     Uploaded,
     /// For a plan, which writes nothing: they are not, and nobody knows how many.
     Promised,
@@ -27,7 +27,7 @@ pub(super) fn changed_versions<I: ContentId>(
     plan: &mut Plan<'_>,
     (stored, spec): (&[ContentVersion], &ContentSpec),
     bytes: Bytes,
-) -> Result<Vec<ContentVersion>, Status> {
+) -> Result<Vec<ContentVersion>, Refused> {
     let mut versions = stored.to_vec();
     let is_asked = |version: &ContentVersion| (version.digest, version.form) == (spec.digest, spec.form);
     if let Some(at) = versions.iter().rposition(is_asked) {
@@ -56,11 +56,11 @@ pub(super) fn changed_versions<I: ContentId>(
 }
 
 /// How many bytes were uploaded under this digest.
-fn uploaded_bytes<I: ContentId>(state: &State, digest: Digest) -> Result<u64, Status> {
+fn uploaded_bytes<I: ContentId>(state: &State, digest: Digest) -> Result<u64, Refused> {
     let kind = I::NAME;
     let blob = state.blob(&digest).filter(|blob| blob.is_complete());
     let blob = blob.ok_or_else(|| {
-        Status::failed_precondition(format!(
+        Ground::Unfit.refuse(format!(
             "the content {digest} of the {kind} is not uploaded: upload it first"
         ))
     })?;
@@ -70,7 +70,7 @@ fn uploaded_bytes<I: ContentId>(state: &State, digest: Digest) -> Result<u64, St
             blob.total_bytes,
             I::BYTES_MAX
         );
-        return Err(Status::resource_exhausted(text));
+        return Err(Ground::Limit.refuse(text));
     }
     Ok(blob.total_bytes)
 }
@@ -103,15 +103,4 @@ fn named_versions(state: &State) -> BTreeSet<VersionId> {
             secrets.chain(container.configs.iter().filter_map(|used| used.version))
         })
         .collect()
-}
-
-/// The bytes that whoever asks for them gets now.
-pub(super) fn current_bytes(state: &State, versions: &[ContentVersion]) -> Result<Vec<u8>, Status> {
-    let current = versions
-        .last()
-        .ok_or_else(|| Status::internal("it has no version"))?;
-    let blob = state.blob(&current.digest).filter(|blob| blob.is_complete());
-    let blob =
-        blob.ok_or_else(|| Status::internal(format!("the bytes of version {} are missing", current.id)))?;
-    Ok(blob.bytes.0.to_vec())
 }

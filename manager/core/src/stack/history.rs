@@ -1,20 +1,24 @@
 //! The numbered revisions of a stack: which one is meant, how one is added, and what goes with those that are forgotten.
 
 use serde::Serialize;
-use shoal_core::state::limit::ENTRY_BYTES_MAX;
-use shoal_core::state::{Group, State};
 use shoal_proto::stack::{
     Outcome, OutcomeState, STACK_HISTORY_BYTES_MAX, STACK_REVISIONS_MAX, Stack, StackRevision,
 };
 use shoal_proto::time::Timestamp;
-use tonic::Status;
+
+use crate::plan::{Ground, Refused};
+use crate::state::limit::ENTRY_BYTES_MAX;
+use crate::state::{Group, State};
 
 /// The revision of this number; zero: the newest.
-pub(super) fn find(stack: &Stack, number: u64) -> Result<&StackRevision, Status> {
+///
+/// # Errors
+/// When it is not kept.
+pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, Refused> {
     let revisions = &stack.revisions;
     let newest = revisions
         .last()
-        .ok_or_else(|| Status::internal(format!("stack {} has no revision", stack.name)))?;
+        .ok_or_else(|| Ground::Broken.refuse(format!("stack {} has no revision", stack.name)))?;
     if number == 0 {
         return Ok(newest);
     }
@@ -25,7 +29,7 @@ pub(super) fn find(stack: &Stack, number: u64) -> Result<&StackRevision, Status>
             [oldest, ..] => format!("revisions {} to {} are kept", oldest.number, newest.number),
             [] => String::new(),
         };
-        Status::not_found(format!(
+        Ground::Missing.refuse(format!(
             "stack {} has no revision {number}: {kept}, `shoal stack history {}` lists them",
             stack.name, stack.name
         ))
@@ -33,7 +37,7 @@ pub(super) fn find(stack: &Stack, number: u64) -> Result<&StackRevision, Status>
 }
 
 /// What a rollback goes to: the revision of this number; zero: the newest before the last that did not fail.
-pub(super) fn target(stack: &Stack, number: u64) -> Result<&StackRevision, Status> {
+pub(super) fn target(stack: &Stack, number: u64) -> Result<&StackRevision, Refused> {
     if number != 0 {
         return find(stack, number);
     }
@@ -43,7 +47,7 @@ pub(super) fn target(stack: &Stack, number: u64) -> Result<&StackRevision, Statu
         return Ok(found);
     }
     let name = &stack.name;
-    Err(Status::failed_precondition(match older.next() {
+    Err(Ground::Unfit.refuse(match older.next() {
         None => format!("stack {name} has no revision before revision {newest} to roll back to"),
         Some(_) => format!(
             "all revisions of stack {name} before revision {newest} failed: name one with `--to`, `shoal stack history \
@@ -101,5 +105,5 @@ fn stored_bytes(what: &impl Serialize) -> usize {
 }
 
 #[cfg(test)]
-#[path = "stack_history_test.rs"]
+#[path = "history_test.rs"]
 mod tests;

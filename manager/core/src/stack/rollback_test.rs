@@ -1,14 +1,14 @@
 //! What a rollback and a restart of a stack become, tried on a state.
 
-use shoal_core::service::revise::RollbackScope;
-use shoal_core::state::Group;
 use shoal_proto::service::{Mode, ServiceSpec};
 use shoal_proto::stack::{OutcomeState, StackSpec};
 use shoal_proto::update::Direction;
-use tonic::Code;
 
-use crate::api::control::stack_house::{House, house_with_shop, image, replicas, service, told};
-use crate::api::control::stack_plan::Prune;
+use crate::plan::Ground;
+use crate::service::revise::RollbackScope;
+use crate::stack::deploy::Prune;
+use crate::stack::house::{House, house_with_shop, image, replicas, service, told};
+use crate::state::Group;
 
 /// A second deployment: another image for one service, and one service more.
 fn house_with_two() -> (House, StackSpec, StackSpec) {
@@ -20,9 +20,9 @@ fn house_with_two() -> (House, StackSpec, StackSpec) {
     (house, first, second)
 }
 
-fn refusal(house: &mut House, to: u64) -> (Code, String) {
+fn refusal(house: &mut House, to: u64) -> (Ground, String) {
     let refused = house.rollback(to, RollbackScope::Content).unwrap_err();
-    (refused.code(), refused.message().to_owned())
+    (refused.ground, refused.words)
 }
 
 #[test]
@@ -173,13 +173,13 @@ fn bytes_of_an_older_version_are_that_version_again() {
 fn a_rollback_that_cannot_be_is_refused_and_says_why() {
     let (mut house, _) = house_with_shop();
     let (code, text) = refusal(&mut house, 0);
-    assert_eq!(code, Code::FailedPrecondition);
+    assert_eq!(code, Ground::Unfit);
     assert_eq!(
         text,
         "stack shop has no revision before revision 1 to roll back to"
     );
     let (code, text) = refusal(&mut house, 9);
-    assert_eq!(code, Code::NotFound);
+    assert_eq!(code, Ground::Missing);
     let wanted =
         "stack shop has no revision 9: revision 1 is the only one, `shoal stack history shop` lists them";
     assert_eq!(text, wanted);
@@ -207,7 +207,7 @@ fn without_a_number_a_rollback_passes_over_what_failed() {
     );
     house.end(1, OutcomeState::Failed);
     let (code, text) = refusal(&mut house, 0);
-    assert_eq!(code, Code::FailedPrecondition);
+    assert_eq!(code, Ground::Unfit);
     let wanted = "all revisions of stack shop before revision 5 failed: name one with `--to`, `shoal stack history shop` \
                   lists them";
     assert_eq!(text, wanted);
@@ -226,7 +226,7 @@ fn a_rollback_to_what_used_a_secret_that_is_gone_is_refused() {
     group.delete(secret);
     house.apply(group);
     let (code, text) = refusal(&mut house, 1);
-    assert_eq!(code, Code::FailedPrecondition);
+    assert_eq!(code, Ground::Unfit);
     let wanted = "stack shop cannot go back to revision 1: service shop_api used a version of secret shop_key then, \
                   which is gone";
     assert_eq!(text, wanted);
@@ -294,5 +294,8 @@ fn a_restart_makes_new_tasks_and_counts_as_no_change_of_the_file() {
     );
     let refused = house.restart(&["wbe"]).unwrap_err();
     let wanted = "stack shop has no service \"wbe\": it has shop_web, shop_api";
-    assert_eq!((refused.code(), refused.message()), (Code::NotFound, wanted));
+    assert_eq!(
+        (refused.ground, refused.words.as_str()),
+        (Ground::Missing, wanted)
+    );
 }

@@ -1,8 +1,5 @@
 //! What becomes of a stack when its services fail or not, tried on a state.
 
-use std::sync::Arc;
-
-use shoal_core::state::Group;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Mode, Service, ServiceSettings};
 use shoal_proto::stack::{OnFailure, OutcomeState, StackSpec};
@@ -10,14 +7,15 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::update::{FailureAction, RolloutState};
 
 use super::follow;
-use crate::api::control::stack_house::{House, house_with_shop, image, service};
-use crate::api::control::stack_plan::Prune;
+use crate::stack::deploy::Prune;
+use crate::stack::house::{House, house_with_shop, image, service};
+use crate::state::Group;
 
 /// Does what follows until nothing more does, each time as a leader that knows nothing but the state.
 fn drive(house: &mut House) -> Vec<String> {
     let mut done = Vec::new();
     loop {
-        let (state, stack) = (house.state.clone(), Arc::new(house.stack().clone()));
+        let (state, stack) = (house.state.clone(), house.stack().clone());
         let next = follow(&state, &mut house.ids, Timestamp::from_ms(1_000), &stack);
         let Some((group, what)) = next else {
             return done;

@@ -3,27 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_core::ids::IdSource;
-use shoal_core::service::revise::{self, RollbackScope};
-use shoal_core::service::{Effect, depends};
-use shoal_core::state::{ObjectKey, State, fold_name};
 use shoal_proto::content::ContentVersion;
 use shoal_proto::id::{ServiceId, VersionId};
 use shoal_proto::network::ingress_network;
 use shoal_proto::service::{NetworkTarget, Service, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::stack::{OnFailure, OutcomeState, Stack, StackRevision};
-use tonic::Status;
 
-use super::stack_draft::{Asker, Draft, StackPlan, each_in_turn, live_services};
-use super::stack_plan::in_order;
-use super::stack_settings::undone;
-use super::{stack_detail, stack_history, stack_outcome};
-use crate::api::refs;
-use crate::api::write::Plan;
+use super::deploy::in_order;
+use super::draft::{Asker, Draft, StackPlan, each_in_turn, live_services};
+use super::settings::undone;
+use super::{detail, history, outcome};
+use crate::ids::IdSource;
+use crate::plan::{Done, Ground, Plan, Refused};
+use crate::service::revise::{self, RollbackScope};
+use crate::service::{Effect, depends};
+use crate::state::{ObjectKey, State, fold_name};
 
 /// Why a stack goes back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Motive {
+pub enum Motive {
     /// Somebody asked for it. Jobs run again as they were then.
     Asked(RollbackScope),
     /// Its newest deployment failed: what that changed is taken back, in settings, too. Jobs stay as they are: nobody
@@ -33,22 +31,28 @@ pub(super) enum Motive {
 
 /// Where to go back to.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RollbackOrder<'a> {
-    pub(super) stack: &'a str,
+pub struct RollbackOrder<'a> {
+    /// Which.
+    pub stack: &'a Stack,
     /// Zero: the newest revision before the last that did not fail.
-    pub(super) to: u64,
-    pub(super) motive: Motive,
-    pub(super) asker: Asker<'a>,
+    pub to: u64,
+    /// Why.
+    pub motive: Motive,
+    /// By whom.
+    pub asker: Asker<'a>,
 }
 
 /// Each service gets the content it had then; one that is gone since is made again, one that came since is removed.
 /// Of the settings those come back that are asked for, or that a failed deployment changed.
-pub(super) fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result<StackPlan, Status> {
-    let stack = refs::stack(plan.state, order.stack)?;
-    let target = stack_history::target(&stack, order.to)?;
+///
+/// # Errors
+/// When there is no such revision, what it was made of is gone, or the stack has that content already.
+pub fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result<StackPlan, Refused> {
+    let stack = order.stack;
+    let target = history::target(stack, order.to)?;
     let mut draft = Draft::new(plan, order.asker, stack.id);
     let mut back = Back {
-        stack: &stack,
+        stack,
         target,
         motive: order.motive,
         settings: BTreeMap::new(),
@@ -56,12 +60,12 @@ pub(super) fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result
     let mut wanted: Vec<(String, ServiceId)> = target
         .services
         .keys()
-        .map(|id| (stack_detail::name(plan.state, target, *id), *id))
+        .map(|id| (detail::name(plan.state, target, *id), *id))
         .collect();
     wanted.sort();
     let then = wanted
         .iter()
-        .filter_map(|(_, id)| stack_detail::service(plan.state, target, *id));
+        .filter_map(|(_, id)| detail::service(plan.state, target, *id));
     let then: Vec<ServiceSpec> = then.collect();
     let in_turn = in_order(&then)?;
     wanted.sort_by_key(|(name, _)| in_turn.iter().position(|one| one.name == *name));
@@ -70,15 +74,15 @@ pub(super) fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result
     draft.remove_others(plan.ids, &named)?;
     each_in_turn(&wanted, |(name, id)| back.bring(&mut draft, plan, (name, *id)))?;
     let (services, names) = draft.services();
-    let newest = stack_history::find(&stack, 0)?;
+    let newest = history::find(stack, 0)?;
     if draft.group.is_empty() && newest.services == services && newest.settings == back.settings {
-        return Err(Status::failed_precondition(format!(
+        return Err(Ground::Unfit.refuse(format!(
             "stack {0} has the content of revision {1} already: name another one with `--to`, `shoal stack history {0}` \
              lists them",
             stack.name, target.number
         )));
     }
-    let number = stack_history::next_number(&stack);
+    let number = history::next_number(stack);
     let revision = StackRevision {
         number,
         created_at: plan.now,
@@ -89,15 +93,15 @@ pub(super) fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result
         restores: Some(target.number),
         // A way back that fails leads nowhere else.
         on_failure: OnFailure::Pause,
-        outcome: Some(stack_history::begun(plan.now)),
+        outcome: Some(history::begun(plan.now)),
     };
-    let mut next = Stack::clone(&stack);
-    stack_outcome::close(&mut next, plan.state, plan.now);
+    let mut next = Stack::clone(stack);
+    outcome::close(&mut next, plan.state, plan.now);
     let before = next.revisions.last_mut().and_then(|last| last.outcome.as_mut());
     if let Some(before) = before.filter(|before| before.state == OutcomeState::TurnsBack) {
         (before.state, before.since) = (OutcomeState::RolledBack, plan.now);
     }
-    stack_history::add(&mut draft.group, plan.state, next, revision);
+    history::add(&mut draft.group, plan.state, next, revision);
     Ok(draft.finish(number))
 }
 
@@ -117,8 +121,8 @@ impl Back<'_> {
         draft: &mut Draft<'_>,
         plan: &mut Plan<'_>,
         (name, id): (&str, ServiceId),
-    ) -> Result<(), Status> {
-        let then = stack_detail::service(plan.state, self.target, id).ok_or_else(|| {
+    ) -> Result<(), Refused> {
+        let then = detail::service(plan.state, self.target, id).ok_or_else(|| {
             self.impossible(&format!(
                 "what service {name} was made of then is not kept any more"
             ))
@@ -132,7 +136,7 @@ impl Back<'_> {
             ..
         } = then.clone();
         let Some(live) = draft.scratch.service_named(name).cloned() else {
-            draft.revise(plan.ids, (name, "created"), |request| {
+            draft.revise(plan.ids, (name, Done::Created), |request| {
                 revise::create(request, then.clone(), Some(self.stack.id))
             })?;
             if let Some(made) = draft.scratch.service_named(name) {
@@ -157,17 +161,17 @@ impl Back<'_> {
             return Ok(());
         }
         template.force_update = draft.force_update(&live, asked.as_ref().unwrap_or(&live.settings));
-        let effect = draft.revise(plan.ids, (name, "updated"), |request| {
+        let effect = draft.revise(plan.ids, (name, Done::Updated), |request| {
             revise::restore(request, live.id, template, asked)
         })?;
         if let (Effect::Rollout, Some(change)) = (effect, draft.changes.last_mut()) {
-            "rolled back".clone_into(&mut change.what);
+            change.what = Done::RolledBack;
         }
         Ok(())
     }
 
-    fn impossible(&self, why: &str) -> Status {
-        Status::failed_precondition(format!(
+    fn impossible(&self, why: &str) -> Refused {
+        Ground::Unfit.refuse(format!(
             "stack {} cannot go back to revision {}: {why}",
             self.stack.name, self.target.number
         ))
@@ -205,12 +209,14 @@ fn missing(state: &State, template: &TaskTemplate) -> Option<String> {
 
 /// New tasks of the same content for these services of a stack, by their full names or without the stack's; for all
 /// where none is named.
-pub(super) fn restart(
+///
+/// # Errors
+/// When the stack has no service of a name.
+pub fn restart(
     plan: &mut Plan<'_>,
-    (stack, services): (&str, &[String]),
+    (stack, services): (&Stack, &[String]),
     asker: Asker<'_>,
-) -> Result<StackPlan, Status> {
-    let stack = refs::stack(plan.state, stack)?;
+) -> Result<StackPlan, Refused> {
     let live = live_services(plan.state, stack.id);
     let meant = meant(&stack.name, &live, services)?;
     let mut draft = Draft::new(plan, asker, stack.id);
@@ -218,14 +224,14 @@ pub(super) fn restart(
         .iter()
         .map(|service| (service.name.as_str(), service.settings.depends_on.as_slice()))
         .collect();
-    let order = depends::in_order(&nodes).map_err(|error| Status::internal(error.to_string()))?;
+    let order = depends::in_order(&nodes).map_err(|error| Ground::Broken.refuse(error.to_string()))?;
     // What waits for others comes after them, and goes with them where it asks for that.
     for service in order.into_iter().map(|at| &live[at]) {
         if meant.contains(&service.id) || draft.restarts(&service.settings) {
             restart_one(&mut draft, plan.ids, (&service.name, service.id))?;
         }
     }
-    let newest = stack_history::find(&stack, 0)?.number;
+    let newest = history::find(stack, 0)?.number;
     Ok(draft.finish(newest))
 }
 
@@ -234,7 +240,7 @@ pub(super) fn meant(
     stack: &str,
     live: &[Arc<Service>],
     services: &[String],
-) -> Result<Vec<ServiceId>, Status> {
+) -> Result<Vec<ServiceId>, Refused> {
     if services.is_empty() {
         return Ok(live.iter().map(|service| service.id).collect());
     }
@@ -244,7 +250,7 @@ pub(super) fn meant(
         let is = |name: &str| fold_name(name) == fold_name(wanted) || fold_name(name) == full;
         let found = live.iter().find(|service| is(&service.name)).ok_or_else(|| {
             let names: Vec<&str> = live.iter().map(|service| service.name.as_str()).collect();
-            Status::not_found(format!(
+            Ground::Missing.refuse(format!(
                 "stack {stack} has no service {wanted:?}: it has {}",
                 names.join(", ")
             ))
@@ -260,23 +266,17 @@ fn restart_one(
     draft: &mut Draft<'_>,
     ids: &mut IdSource,
     (name, id): (&str, ServiceId),
-) -> Result<(), Status> {
-    let gone = || Status::internal(format!("service {name} has no revision"));
-    let service = draft.scratch.service(id).cloned().ok_or_else(gone)?;
-    let revision = draft.scratch.revision(service.revision).ok_or_else(gone)?;
-    let mut template = TaskTemplate::clone(&revision.template);
-    template.force_update += 1;
-    let spec = ServiceSpec {
-        name: service.name.clone(),
-        settings: service.settings.clone(),
-        template,
-    };
-    draft.revise(ids, (name, "restarted"), |request| {
+) -> Result<(), Refused> {
+    let gone = || Ground::Broken.refuse(format!("service {name} has no revision"));
+    let service = draft.scratch.service(id).ok_or_else(gone)?;
+    let mut spec = draft.scratch.spec_of(service).ok_or_else(gone)?;
+    spec.template.force_update += 1;
+    draft.revise(ids, (name, Done::Restarted), |request| {
         revise::update(request, id, spec)
     })?;
     Ok(())
 }
 
 #[cfg(test)]
-#[path = "stack_rollback_test.rs"]
+#[path = "rollback_test.rs"]
 mod tests;

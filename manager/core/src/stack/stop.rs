@@ -1,31 +1,32 @@
 //! A stack that is stopped for a while, and started again: its services keep their settings but for the replicas, and
 //! remember how many there were.
 
-use shoal_core::service::stop::{self, Presence};
 use shoal_proto::service::Mode;
-use tonic::Status;
+use shoal_proto::stack::Stack;
 
-use super::stack_draft::{Asker, Draft, StackPlan, live_services};
-use super::stack_history;
-use super::stack_rollback::meant;
-use crate::api::refs;
-use crate::api::write::Plan;
+use super::draft::{Asker, Draft, StackPlan, live_services};
+use super::history;
+use super::rollback::meant;
+use crate::plan::{Done, Plan, Refused};
+use crate::service::stop::{self, Presence};
 
 /// Stops or starts these services of a stack, all where none is named. What has no number of replicas is left alone, and
 /// said.
-pub(super) fn stop(
+///
+/// # Errors
+/// When the stack has no service of a name.
+pub fn stop(
     plan: &mut Plan<'_>,
-    (stack, services): (&str, &[String]),
+    (stack, services): (&Stack, &[String]),
     presence: Presence,
     asker: Asker<'_>,
-) -> Result<StackPlan, Status> {
-    let stack = refs::stack(plan.state, stack)?;
+) -> Result<StackPlan, Refused> {
     let live = live_services(plan.state, stack.id);
     let meant = meant(&stack.name, &live, services)?;
     let mut draft = Draft::new(plan, asker, stack.id);
     let what = match presence {
-        Presence::Stopped => "stopped",
-        Presence::Started => "started",
+        Presence::Stopped => Done::Stopped,
+        Presence::Started => Done::Started,
     };
     for service in live.iter().filter(|service| meant.contains(&service.id)) {
         if !matches!(service.settings.mode, Mode::Replicated { .. }) {
@@ -39,10 +40,10 @@ pub(super) fn stop(
             stop::stop(request, service.id, presence)
         })?;
     }
-    let newest = stack_history::find(&stack, 0)?.number;
+    let newest = history::find(stack, 0)?.number;
     Ok(draft.finish(newest))
 }
 
 #[cfg(test)]
-#[path = "stack_stop_test.rs"]
+#[path = "stop_test.rs"]
 mod tests;

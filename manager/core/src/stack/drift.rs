@@ -2,19 +2,19 @@
 //! that back.
 
 use serde_json::{Map, Value};
-use shoal_core::state::State;
 use shoal_proto::id::RevisionId;
 use shoal_proto::object::Meta;
 use shoal_proto::service::{Service, ServiceSettings, TaskTemplate};
 use shoal_proto::stack::StackRevision;
-use shoal_proto::wire;
 
-use super::stack_settings::overwritten;
+use super::answer::{SettingDrift, StackChange};
+use super::settings::overwritten;
+use crate::state::State;
 
 /// Says in a change what stays and what is set back of all that others did since the `last` deployment. `before` is the
 /// service before this deployment, `asked` what the file says, and the state is as it is afterwards.
 pub(super) fn tell(
-    change: &mut wire::StackChange,
+    change: &mut StackChange,
     state: &State,
     before: &Service,
     asked: &ServiceSettings,
@@ -27,10 +27,10 @@ pub(super) fn tell(
     change.scaled_by = (after.settings.mode != asked.mode).then(|| writer("replicas"));
     let drift = |setting: &str| {
         let at = before.settings_changed_at.get(setting);
-        wire::SettingDrift {
+        SettingDrift {
             setting: setting.to_owned(),
             writer: writer(setting),
-            changed_at_ms: at.unwrap_or(&before.meta.updated_at).as_ms(),
+            changed_at: *at.unwrap_or(&before.meta.updated_at),
         }
     };
     if let Some(asked_before) = last.settings.get(&before.id) {
@@ -38,10 +38,7 @@ pub(super) fn tell(
         change.set_back = names.into_iter().map(drift).collect();
     }
     let deployed = last.services.get(&before.id);
-    if let Some(meta) = deployed.and_then(|deployed| set_back(state, before, *deployed, after.revision)) {
-        change.drifted_by = Some((&*meta.cause).into());
-        change.drifted_at_ms = meta.created_at.as_ms();
-    }
+    change.drifted_by = deployed.and_then(|deployed| set_back(state, before, *deployed, after.revision));
 }
 
 /// Who made a service run another content than it was deployed with, where what it is to run next takes that back.

@@ -1,15 +1,15 @@
 //! How long a stack remembers, and what it holds on to meanwhile.
 
-use shoal_core::service::revise::RollbackScope;
-use shoal_core::state::Proposal;
 use shoal_proto::object::Cause;
 use shoal_proto::stack::{STACK_HISTORY_BYTES_MAX, STACK_REVISIONS_MAX};
 use shoal_proto::time::Timestamp;
 
 use super::stored_bytes;
-use crate::api::control::stack_draft::Telling;
-use crate::api::control::stack_house::{House, house_with_shop, service};
-use crate::api::control::stack_plan::Prune;
+use crate::service::revise::RollbackScope;
+use crate::stack::deploy::Prune;
+use crate::stack::draft::Telling;
+use crate::stack::house::{House, house_with_shop, service};
+use crate::state::Proposal;
 
 fn numbers(house: &House) -> Vec<u64> {
     let revisions = house.stack().revisions.iter();

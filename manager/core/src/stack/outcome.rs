@@ -1,31 +1,29 @@
 //! What follows from how a deployment goes: it is written down with its reason, and the whole stack goes back where that was
 //! asked for. All is told from the state, so a new leader goes on where the last one was.
 
-use std::sync::Arc;
-
-use shoal_core::ids::IdSource;
-use shoal_core::orchestrator::outcome::{Verdict, judge, stands};
-use shoal_core::state::{Group, State};
 use shoal_proto::object::Cause;
 use shoal_proto::reason::Reason;
 use shoal_proto::stack::{OnFailure, Outcome, OutcomeState, Stack};
 use shoal_proto::time::Timestamp;
 
-use super::stack_draft::{Asker, Telling};
-use super::stack_rollback::{Motive, RollbackOrder, rollback};
-use crate::api::write::Plan;
+use super::draft::{Asker, Telling};
+use super::remove::take_down;
+use super::rollback::{Motive, RollbackOrder, rollback};
+use crate::ids::IdSource;
+use crate::orchestrator::outcome::{Verdict, judge, stands};
+use crate::plan::Plan;
+use crate::state::{Group, State};
 
 /// How the cluster signs what it does on its own.
 const WRITER: &str = "the cluster";
 
 /// What is to be written about a stack now, and what that is in the words of the command line.
-pub(crate) fn follow(
-    state: &State,
-    ids: &mut IdSource,
-    now: Timestamp,
-    stack: &Arc<Stack>,
-) -> Option<(Group, String)> {
-    let newest = stack.revisions.last().filter(|_| stack.removed_at.is_none())?;
+pub fn follow(state: &State, ids: &mut IdSource, now: Timestamp, stack: &Stack) -> Option<(Group, String)> {
+    if stack.removed_at.is_some() {
+        let group = take_down(state, stack);
+        return (!group.is_empty()).then(|| (group, format!("stack rm {}", stack.name)));
+    }
+    let newest = stack.revisions.last()?;
     let outcome = newest.outcome.as_ref()?;
     let note = |state, failure| {
         noted(
@@ -94,9 +92,8 @@ fn last_good(stack: &Stack) -> Option<u64> {
 
 fn turn_back(plan: &mut Plan<'_>, stack: &Stack) -> Result<(Group, String), String> {
     let to = last_good(stack).ok_or_else(|| "no earlier revision was good".to_owned())?;
-    let id = stack.id.text();
     let order = RollbackOrder {
-        stack: &id,
+        stack,
         to,
         motive: Motive::Failure,
         asker: Asker {
@@ -105,7 +102,7 @@ fn turn_back(plan: &mut Plan<'_>, stack: &Stack) -> Result<(Group, String), Stri
             telling: Telling::Outcome,
         },
     };
-    let planned = rollback(plan, &order).map_err(|refused| refused.message().to_owned())?;
+    let planned = rollback(plan, &order).map_err(|refused| refused.words)?;
     Ok((planned.group, format!("stack rollback --to {to} {}", stack.name)))
 }
 
@@ -121,5 +118,5 @@ fn noted(stack: &Stack, outcome: Outcome) -> (Group, String) {
 }
 
 #[cfg(test)]
-#[path = "stack_outcome_test.rs"]
+#[path = "outcome_test.rs"]
 mod tests;

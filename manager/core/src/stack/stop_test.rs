@@ -1,10 +1,10 @@
 //! What stopping and starting a stack become, tried on a state.
 
-use shoal_core::service::stop::Presence::{Started, Stopped};
 use shoal_proto::service::Mode;
 
-use crate::api::control::stack_house::{House, house_with_shop, replicas};
-use crate::api::control::stack_plan::Prune;
+use crate::service::stop::Presence::{Started, Stopped};
+use crate::stack::deploy::Prune;
+use crate::stack::house::{House, house_with_shop, replicas};
 
 const fn so_many(replicas: u64) -> Mode {
     Mode::Replicated { replicas }

@@ -1,12 +1,5 @@
 //! A state to try orders about stacks on, and a stack to begin with. Test only.
 
-use shoal_core::dispatcher::seen::Seen;
-use shoal_core::ids::IdSource;
-use shoal_core::leader::Leader;
-use shoal_core::service::revise::{self, RollbackScope};
-use shoal_core::service::stop::Presence;
-use shoal_core::state::blob::{Bytes, Chunk};
-use shoal_core::state::{Change, Group, Proposal, State};
 use shoal_proto::container::{ConfigUse, FileTarget, SecretUse};
 use shoal_proto::content::ContentForm;
 use shoal_proto::digest::Digest;
@@ -17,14 +10,20 @@ use shoal_proto::service::{
 };
 use shoal_proto::stack::{ContentSpec, OutcomeState, Stack, StackSpec};
 use shoal_proto::time::Timestamp;
-use shoal_proto::wire;
-use tonic::Status;
 
-use super::stack_draft::{Asker, StackPlan, Telling};
-use super::stack_plan::{Prune, StackOrder, deploy};
-use super::stack_rollback::{self, Motive, RollbackOrder};
-use super::stack_stop;
-use crate::api::write::Plan;
+use super::answer::StackChange;
+use super::deploy::{Prune, StackOrder, deploy};
+use super::draft::{Asker, StackPlan, Telling};
+use super::rollback::{self, Motive, RollbackOrder};
+use super::stop;
+use crate::dispatcher::seen::Seen;
+use crate::ids::IdSource;
+use crate::leader::Leader;
+use crate::plan::{Plan, Refused};
+use crate::service::revise::{self, RollbackScope};
+use crate::service::stop::Presence;
+use crate::state::blob::{Bytes, Chunk};
+use crate::state::{Change, Group, Proposal, State};
 
 /// A state with what was deployed so far.
 pub(super) struct House {
@@ -64,7 +63,7 @@ impl House {
     }
 
     /// Deploys for real; answers what happened to each thing.
-    pub(super) fn deploy(&mut self, spec: &StackSpec, prune: Prune) -> Result<Vec<String>, Status> {
+    pub(super) fn deploy(&mut self, spec: &StackSpec, prune: Prune) -> Result<Vec<String>, Refused> {
         let planned = self.order(spec, prune, Telling::Outcome)?;
         Ok(self.carry_out(planned))
     }
@@ -74,7 +73,7 @@ impl House {
         spec: &StackSpec,
         prune: Prune,
         telling: Telling,
-    ) -> Result<StackPlan, Status> {
+    ) -> Result<StackPlan, Refused> {
         self.planned(telling, |plan, asker| {
             deploy(plan, &StackOrder { spec, prune, asker })
         })
@@ -84,8 +83,8 @@ impl House {
     pub(super) fn planned(
         &mut self,
         telling: Telling,
-        make: impl FnOnce(&mut Plan<'_>, Asker<'_>) -> Result<StackPlan, Status>,
-    ) -> Result<StackPlan, Status> {
+        make: impl FnOnce(&mut Plan<'_>, Asker<'_>) -> Result<StackPlan, Refused>,
+    ) -> Result<StackPlan, Refused> {
         let state = self.state.clone();
         let mut plan = Plan {
             state: &state,
@@ -109,8 +108,8 @@ impl House {
     }
 }
 
-pub(super) fn told(change: &wire::StackChange) -> String {
-    format!("{} {} {}", change.what, change.kind, change.name)
+pub(super) fn told(change: &StackChange) -> String {
+    format!("{} {} {}", change.what, change.key.kind(), change.name)
 }
 
 pub(super) fn service(name: &str, image: &str) -> ServiceSpec {
@@ -222,15 +221,7 @@ impl House {
     /// What somebody else does to a service, beside the stack.
     pub(super) fn edit(&mut self, name: &str, edit: impl FnOnce(&mut ServiceSpec)) {
         let service = self.state.service_named(name).unwrap();
-        let revision = self.state.revision(service.revision).unwrap();
-        let (id, mut spec) = (
-            service.id,
-            ServiceSpec {
-                name: service.name.clone(),
-                settings: service.settings.clone(),
-                template: TaskTemplate::clone(&revision.template),
-            },
-        );
+        let (id, mut spec) = (service.id, self.state.spec_of(service).unwrap());
         edit(&mut spec);
         let state = self.state.clone();
         let mut request = revise::Request {
@@ -262,40 +253,45 @@ impl House {
         panic!("the leader finds no end");
     }
 
-    pub(super) fn plan_rollback(&mut self, to: u64, scope: RollbackScope) -> Result<StackPlan, Status> {
+    pub(super) fn plan_rollback(&mut self, to: u64, scope: RollbackScope) -> Result<StackPlan, Refused> {
         self.planned(Telling::Plan, |plan, asker| {
             let order = RollbackOrder {
-                stack: "shop",
+                stack: plan.state.stack_named("shop").unwrap(),
                 to,
                 motive: Motive::Asked(scope),
                 asker,
             };
-            stack_rollback::rollback(plan, &order)
+            rollback::rollback(plan, &order)
         })
     }
 
     /// For real; answers what happened to each thing.
-    pub(super) fn rollback(&mut self, to: u64, scope: RollbackScope) -> Result<Vec<String>, Status> {
+    pub(super) fn rollback(&mut self, to: u64, scope: RollbackScope) -> Result<Vec<String>, Refused> {
         let planned = self.plan_rollback(to, scope)?;
         Ok(self.carry_out(planned))
     }
 
-    pub(super) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, Status> {
+    pub(super) fn restart(&mut self, services: &[&str]) -> Result<Vec<String>, Refused> {
         let services: Vec<String> = services.iter().map(|one| (*one).to_owned()).collect();
         let planned = self.planned(Telling::Outcome, |plan, asker| {
-            stack_rollback::restart(plan, ("shop", &services), asker)
+            rollback::restart(plan, (plan.state.stack_named("shop").unwrap(), &services), asker)
         })?;
         Ok(self.carry_out(planned))
     }
 
-    pub(super) fn plan_stop(&mut self, services: &[&str], presence: Presence) -> Result<StackPlan, Status> {
+    pub(super) fn plan_stop(&mut self, services: &[&str], presence: Presence) -> Result<StackPlan, Refused> {
         let services: Vec<String> = services.iter().map(|one| (*one).to_owned()).collect();
         self.planned(Telling::Outcome, |plan, asker| {
-            stack_stop::stop(plan, ("shop", &services), presence, asker)
+            stop::stop(
+                plan,
+                (plan.state.stack_named("shop").unwrap(), &services),
+                presence,
+                asker,
+            )
         })
     }
 
-    pub(super) fn stop(&mut self, services: &[&str], presence: Presence) -> Result<Vec<String>, Status> {
+    pub(super) fn stop(&mut self, services: &[&str], presence: Presence) -> Result<Vec<String>, Refused> {
         let planned = self.plan_stop(services, presence)?;
         Ok(self.carry_out(planned))
     }

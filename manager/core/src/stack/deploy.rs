@@ -3,39 +3,45 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_core::service::{depends, revise};
-use shoal_core::state::{Group, Guard, ObjectKey, fold_name};
 use shoal_proto::id::{ConfigId, SecretId, ServiceId, StackId};
 use shoal_proto::object::Meta;
 use shoal_proto::service::{Service, ServiceSettings, ServiceSpec};
 use shoal_proto::stack::{ContentSpec, OnFailure, Stack, StackRevision, StackSpec};
 use shoal_proto::update::FailureAction;
-use tonic::Status;
 
-use super::content::{put_changed, put_new};
-use super::content_id::ContentId;
-use super::stack_draft::{Asker, Draft, StackPlan, Telling, each_in_turn};
-use super::versions::Bytes;
-use super::{network, stack_drift, stack_history, stack_outcome, stack_settings};
-use crate::api::write::{Plan, id_of};
+use super::draft::{Asker, Draft, StackPlan, Telling, each_in_turn};
+use super::{drift, history, outcome, settings};
+use crate::content::{Bytes, ContentId, put_changed, put_new};
+use crate::network;
+use crate::plan::{Done, Ground, Plan, Refused};
+use crate::service::{depends, revise};
+use crate::state::{Group, Guard, ObjectKey, fold_name};
 
 /// What is asked for.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct StackOrder<'a> {
-    pub(super) spec: &'a StackSpec,
-    pub(super) prune: Prune,
-    pub(super) asker: Asker<'a>,
+pub struct StackOrder<'a> {
+    /// What the file says.
+    pub spec: &'a StackSpec,
+    /// What becomes of the rest.
+    pub prune: Prune,
+    /// By whom.
+    pub asker: Asker<'a>,
 }
 
 /// What goes when the file no longer names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Prune {
+pub enum Prune {
+    /// All stays.
     Nothing,
     /// And networks, secrets and configs that no revision needs, either.
     Services,
 }
 
-pub(super) fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, Status> {
+/// Plans a deployment; its group is empty where all is as asked for.
+///
+/// # Errors
+/// When any part is refused: the words name it.
+pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, Refused> {
     let spec = order.spec;
     check_names(spec)?;
     let stored = plan.state.stack_named(&spec.name).cloned();
@@ -43,7 +49,7 @@ pub(super) fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<Stac
         Some(stored) => Stack::clone(&stored),
         None => new_stack(plan.ids.stack(plan.now), spec),
     };
-    stack_outcome::close(&mut stack, plan.state, plan.now);
+    outcome::close(&mut stack, plan.state, plan.now);
     let mut draft = Draft::new(plan, order.asker, stack.id);
     networks(&mut draft, plan, spec)?;
     contents(&mut draft, plan, spec)?;
@@ -63,7 +69,7 @@ pub(super) fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<Stac
     if let Some(last) = last.filter(|last| draft.group.is_empty() && last.settings == settings) {
         return Ok(draft.finish(last.number));
     }
-    let number = stack_history::next_number(&stack);
+    let number = history::next_number(&stack);
     let (services, names) = draft.services();
     let revision = StackRevision {
         number,
@@ -74,15 +80,18 @@ pub(super) fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<Stac
         names,
         restores: None,
         on_failure: spec.on_failure.unwrap_or_else(|| on_failure(&draft)),
-        outcome: Some(stack_history::begun(plan.now)),
+        outcome: Some(history::begun(plan.now)),
     };
-    stack_history::add(&mut draft.group, plan.state, stack, revision);
+    history::add(&mut draft.group, plan.state, stack, revision);
     Ok(draft.finish(number))
 }
 
 /// The whole goes back if a service that changes would by itself.
 fn on_failure(draft: &Draft<'_>) -> OnFailure {
-    let changed = draft.changes.iter().filter(|change| change.what != "unchanged");
+    let changed = draft
+        .changes
+        .iter()
+        .filter(|change| change.what != Done::Unchanged);
     let services = changed.filter_map(|change| draft.scratch.service_named(&change.name));
     let mut actions = services.map(|service| service.settings.update.failure_action);
     if actions.any(|action| action == FailureAction::Rollback) {
@@ -93,7 +102,7 @@ fn on_failure(draft: &Draft<'_>) -> OnFailure {
 }
 
 /// The same name twice would be changed twice.
-fn check_names(spec: &StackSpec) -> Result<(), Status> {
+fn check_names(spec: &StackSpec) -> Result<(), Refused> {
     let kinds: [(&str, Vec<&str>); 4] = [
         (
             "service",
@@ -115,21 +124,19 @@ fn check_names(spec: &StackSpec) -> Result<(), Status> {
     for (kind, names) in kinds {
         let mut seen = BTreeSet::new();
         if let Some(twice) = names.iter().find(|name| !seen.insert(fold_name(name))) {
-            return Err(Status::invalid_argument(format!(
-                "{kind} {twice:?} is in the stack twice"
-            )));
+            return Err(Ground::Invalid.refuse(format!("{kind} {twice:?} is in the stack twice")));
         }
     }
     Ok(())
 }
 
 /// The services, each after those that it depends on: it looks at what becomes of them.
-pub(super) fn in_order(services: &[ServiceSpec]) -> Result<Vec<&ServiceSpec>, Status> {
+pub(super) fn in_order(services: &[ServiceSpec]) -> Result<Vec<&ServiceSpec>, Refused> {
     let nodes = services
         .iter()
         .map(|one| (one.name.as_str(), one.settings.depends_on.as_slice()));
     let order = depends::in_order(&nodes.collect::<Vec<_>>());
-    let order = order.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let order = order.map_err(|error| Ground::Invalid.refuse(error.to_string()))?;
     Ok(order.into_iter().map(|at| &services[at]).collect())
 }
 
@@ -143,20 +150,20 @@ fn new_stack(id: StackId, spec: &StackSpec) -> Stack {
     }
 }
 
-fn networks(draft: &mut Draft<'_>, plan: &mut Plan<'_>, spec: &StackSpec) -> Result<(), Status> {
+fn networks(draft: &mut Draft<'_>, plan: &mut Plan<'_>, spec: &StackSpec) -> Result<(), Refused> {
     for wanted in &spec.networks {
         let stored = draft.scratch.network_named(&wanted.name).cloned();
         if let Some(stored) = stored {
             draft.check_owner("network", &wanted.name, stored.stack)?;
             if stored.spec != *wanted {
-                return Err(Status::failed_precondition(format!(
+                return Err(Ground::Unfit.refuse(format!(
                     "network {} exists with other settings ({}), and a network never changes: remove it first, or \
                      give it another name",
                     wanted.name,
                     network::differences(&stored.spec, wanted).join(", ")
                 )));
             }
-            draft.note("network", &wanted.name, stored.id, "unchanged");
+            draft.note(ObjectKey::Network(stored.id), &wanted.name, Done::Unchanged);
             continue;
         }
         let id = plan.ids.network(plan.now);
@@ -168,12 +175,12 @@ fn networks(draft: &mut Draft<'_>, plan: &mut Plan<'_>, spec: &StackSpec) -> Res
             wanted.clone(),
         )?);
         draft.take(part)?;
-        draft.note("network", &wanted.name, id, "created");
+        draft.note(ObjectKey::Network(id), &wanted.name, Done::Created);
     }
     Ok(())
 }
 
-fn contents(draft: &mut Draft<'_>, plan: &mut Plan<'_>, spec: &StackSpec) -> Result<(), Status> {
+fn contents(draft: &mut Draft<'_>, plan: &mut Plan<'_>, spec: &StackSpec) -> Result<(), Refused> {
     for wanted in &spec.secrets {
         content::<SecretId>(draft, plan, wanted)?;
     }
@@ -187,7 +194,7 @@ fn content<I: ContentId>(
     draft: &mut Draft<'_>,
     plan: &mut Plan<'_>,
     wanted: &ContentSpec,
-) -> Result<(), Status> {
+) -> Result<(), Refused> {
     let bytes = match draft.asker.telling {
         Telling::Outcome => Bytes::Uploaded,
         Telling::Plan => Bytes::Promised,
@@ -196,7 +203,7 @@ fn content<I: ContentId>(
     let (id, what) = match I::named(&draft.scratch, &wanted.name).cloned() {
         None => (
             put_new::<I>(&mut part, plan, (wanted, bytes), Some(draft.stack))?,
-            "created",
+            Done::Created,
         ),
         Some(stored) => {
             draft.check_owner(I::NAME, &wanted.name, stored.stack)?;
@@ -204,13 +211,13 @@ fn content<I: ContentId>(
         }
     };
     draft.take(part)?;
-    draft.note(I::NAME, &wanted.name, id, what);
+    draft.note(id.key(), &wanted.name, what);
     Ok(())
 }
 
 /// Removes networks, secrets and configs of the stack that the file does not name and no revision needs. Those to which
 /// a rollback may lead stay, and a plan says so.
-fn remove_unused(draft: &mut Draft<'_>, spec: &StackSpec) -> Result<(), Status> {
+fn remove_unused(draft: &mut Draft<'_>, spec: &StackSpec) -> Result<(), Refused> {
     let networks = spec.networks.iter().map(|one| ("network", &one.name));
     let secrets = spec.secrets.iter().map(|one| ("secret", &one.name));
     let configs = spec.configs.iter().map(|one| ("config", &one.name));
@@ -239,7 +246,7 @@ fn remove_unused(draft: &mut Draft<'_>, spec: &StackSpec) -> Result<(), Status> 
         let mut part = Group::new();
         part.guard(Guard::Unreferenced(key.clone())).delete(object);
         draft.take(part)?;
-        draft.note(kind, &name, id_of(key), "removed");
+        draft.note(key.clone(), &name, Done::Removed);
     }
     if draft.asker.telling == Telling::Plan && !kept.is_empty() {
         draft.warnings.push(format!(
@@ -255,11 +262,11 @@ fn service(
     plan: &mut Plan<'_>,
     wanted: &ServiceSpec,
     last: Option<&StackRevision>,
-) -> Result<(), Status> {
+) -> Result<(), Refused> {
     let name = &wanted.name;
     let Some(stored) = draft.scratch.service_named(name).cloned() else {
         let stack = draft.stack;
-        draft.revise(plan.ids, (name, "created"), |request| {
+        draft.revise(plan.ids, (name, Done::Created), |request| {
             revise::create(request, wanted.clone(), Some(stack))
         })?;
         return Ok(());
@@ -267,16 +274,16 @@ fn service(
     draft.check_owner("service", name, stored.stack)?;
     let before = last.and_then(|last| last.settings.get(&stored.id));
     let mut spec = ServiceSpec {
-        settings: stack_settings::deployed(&stored.settings, &wanted.settings, before),
+        settings: settings::deployed(&stored.settings, &wanted.settings, before),
         ..wanted.clone()
     };
     let restarts = draft.force_update(&stored, &spec.settings);
     spec.template.force_update = spec.template.force_update.max(restarts);
-    draft.revise(plan.ids, (name, "updated"), |request| {
+    draft.revise(plan.ids, (name, Done::Updated), |request| {
         revise::update(request, stored.id, spec)
     })?;
     if let (Some(change), Some(last)) = (draft.changes.last_mut(), last) {
-        stack_drift::tell(change, &draft.scratch, &stored, &wanted.settings, last);
+        drift::tell(change, &draft.scratch, &stored, &wanted.settings, last);
     }
     Ok(())
 }
@@ -303,5 +310,5 @@ fn asked(
 }
 
 #[cfg(test)]
-#[path = "stack_plan_test.rs"]
+#[path = "deploy_test.rs"]
 mod tests;

@@ -1,7 +1,8 @@
 //! Settings of a service on which two sides have a say: a file or an older revision, and whoever wrote them since.
 
-use shoal_core::service::settings::differences;
 use shoal_proto::service::{IngressPort, ServiceSettings};
+
+use crate::service::settings::differences;
 
 /// The file's settings, with the number that somebody scaled to as long as the file's own number is what it was.
 pub(super) fn deployed(

@@ -1,0 +1,61 @@
+//! Secrets and configs, made and changed by the same rules, whether by themselves or with a stack.
+
+mod id;
+mod versions;
+
+use std::sync::Arc;
+
+use shoal_proto::content::Content;
+use shoal_proto::id::StackId;
+use shoal_proto::object::Meta;
+use shoal_proto::stack::ContentSpec;
+
+use crate::plan::{Done, Plan, Refused};
+use crate::state::Group;
+pub use id::ContentId;
+pub use versions::Bytes;
+use versions::changed_versions;
+
+/// Makes one with its first version.
+///
+/// # Errors
+/// When its bytes were not uploaded, or are too many.
+pub fn put_new<I: ContentId>(
+    group: &mut Group,
+    plan: &mut Plan<'_>,
+    (spec, bytes): (&ContentSpec, Bytes),
+    stack: Option<StackId>,
+) -> Result<I, Refused> {
+    let versions = changed_versions::<I>(group, plan, (&[], spec), bytes)?;
+    let id = I::new(plan.ids, plan.now);
+    group.put(I::object(Arc::new(Content {
+        id,
+        meta: Meta::default(),
+        stack,
+        name: spec.name.clone(),
+        labels: spec.labels.clone(),
+        versions,
+    })));
+    Ok(id)
+}
+
+/// Brings one to what is asked for: other bytes make a new version.
+pub(crate) fn put_changed<I: ContentId>(
+    group: &mut Group,
+    plan: &mut Plan<'_>,
+    stored: &Content<I>,
+    (spec, bytes): (&ContentSpec, Bytes),
+) -> Result<Done, Refused> {
+    let versions = changed_versions::<I>(group, plan, (&stored.versions, spec), bytes)?;
+    let is_new = versions != stored.versions;
+    let content = Content {
+        labels: spec.labels.clone(),
+        versions,
+        ..stored.clone()
+    };
+    if content == *stored {
+        return Ok(Done::Unchanged);
+    }
+    group.put(I::object(Arc::new(content)));
+    Ok(if is_new { Done::Updated } else { Done::Relabelled })
+}

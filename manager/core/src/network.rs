@@ -1,0 +1,51 @@
+//! A network as it is made: with its subnet, and never changed afterwards.
+
+use shoal_proto::id::{NetworkId, StackId};
+use shoal_proto::network::{INGRESS_NAME, Network, NetworkSpec};
+
+use crate::allocator::{overlay, subnet};
+use crate::plan::{Ground, Refused};
+use crate::state::{State, fold_name};
+
+/// A new network with its subnet.
+///
+/// # Errors
+/// When the name is reserved, or there is no such subnet to be had.
+pub fn made(
+    state: &State,
+    id: NetworkId,
+    stack: Option<StackId>,
+    spec: NetworkSpec,
+) -> Result<Network, Refused> {
+    if fold_name(&spec.name) == INGRESS_NAME {
+        return Err(Ground::Invalid.refuse(format!(
+            "network name {INGRESS_NAME} is the cluster's own: choose another"
+        )));
+    }
+    if let (true, Some(cluster)) = (spec.is_encrypted(), state.cluster()) {
+        overlay::check_sealed(cluster.spec.overlay_subnet, &spec.name)
+            .map_err(|error| Ground::Unfit.refuse(error.to_string()))?;
+    }
+    let subnet = subnet::choose(state, &spec)?;
+    Ok(Network {
+        subnet: Some(subnet),
+        ..Network::new(id, stack, spec)
+    })
+}
+
+/// What is different, in the words of a Compose file.
+pub(crate) fn differences(one: &NetworkSpec, other: &NetworkSpec) -> Vec<&'static str> {
+    let all = [
+        ("name", one.name != other.name),
+        ("labels", one.labels != other.labels),
+        ("driver", one.driver != other.driver),
+        ("driver_opts", one.driver_options != other.driver_options),
+        ("internal", one.internal != other.internal),
+        ("attachable", one.attachable != other.attachable),
+        ("subnet", one.subnet != other.subnet),
+        ("gateway", one.gateway != other.gateway),
+        ("enable_ipv6", one.ipv6 != other.ipv6),
+    ];
+    let different = all.into_iter().filter(|(_, different)| *different);
+    different.map(|(name, _)| name).collect()
+}

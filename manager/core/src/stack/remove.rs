@@ -1,0 +1,54 @@
+//! A stack goes: its services at once, and all else when the last task that uses it has ended.
+
+use shoal_proto::object::Kind;
+use shoal_proto::stack::Stack;
+
+use super::draft::live_services;
+use crate::plan::{Plan, Refused};
+use crate::service::revise;
+use crate::state::{Group, Guard, ObjectKey, State};
+
+/// Members of a removed stack taken down in one entry.
+const MEMBERS_AT_ONCE: usize = 100;
+
+/// Removes its services, and marks it as removed.
+///
+/// # Errors
+/// When one of them cannot be removed.
+pub fn remove(plan: &mut Plan<'_>, stack: &Stack, writer: &str) -> Result<Group, Refused> {
+    let mut group = Group::new();
+    for service in live_services(plan.state, stack.id) {
+        let planned = revise::remove(&mut plan.by(writer), service.id)?;
+        group.guards.extend(planned.group.guards);
+        group.changes.extend(planned.group.changes);
+    }
+    group.put(Stack {
+        removed_at: Some(plan.now),
+        ..stack.clone()
+    });
+    Ok(group)
+}
+
+/// Networks, secrets and configs of a stack that was removed go once nothing uses them, and what its history kept of
+/// services that are gone; the stack goes last.
+pub(super) fn take_down(state: &State, stack: &Stack) -> Group {
+    let members: Vec<ObjectKey> = state.stack_members(stack.id).cloned().collect();
+    let left = members.iter().filter(|key| key.kind() != Kind::Service);
+    let free: Vec<&ObjectKey> = left.filter(|key| state.referrer(key).is_none()).collect();
+    let mut group = Group::new();
+    for key in free.iter().take(MEMBERS_AT_ONCE) {
+        if let Some(object) = state.object(key) {
+            group.guard(Guard::Unreferenced((*key).clone())).delete(object);
+        }
+    }
+    let history = state.only_named_by(&stack.revisions, &[]);
+    for revision in history.iter().take(MEMBERS_AT_ONCE) {
+        group.delete(revision.clone());
+    }
+    if members.is_empty() && history.is_empty() {
+        group
+            .guard(Guard::Unreferenced(ObjectKey::Stack(stack.id)))
+            .delete(stack.clone());
+    }
+    group
+}
