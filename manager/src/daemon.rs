@@ -18,7 +18,7 @@ use shoal_daemon::order::{
 use shoal_daemon::program::{Exit, Fatal, notify_ready};
 use shoal_daemon::socket::Socket;
 use shoal_proto::identity::{
-    CallTableLayer, Credentials, Identity, Members, Membership, Standing, with_port,
+    CallTableLayer, Credentials, Identity, Members, Membership, SignedAt, Standing, with_port,
 };
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::sync::watch;
@@ -188,8 +188,11 @@ impl Daemon {
     }
 
     fn load(&self, unlock: Option<&UnlockKey>) -> Result<Option<Box<Member>>, DaemonError> {
-        let key = unlock.map(|unlock| autolock::private_key(&self.args.state_dir(), unlock));
-        Ok(self.home.load_with(key.transpose()?)?.map(Box::new))
+        let keys = unlock.map(|unlock| autolock::private_keys(&self.args.state_dir(), unlock));
+        Ok(self
+            .home
+            .load_with(keys.transpose()?.unwrap_or_default())?
+            .map(Box::new))
     }
 
     fn resumed(&self, unlock: Option<UnlockKey>, answer: Answer<()>) -> Option<Begin> {
@@ -432,7 +435,12 @@ fn waiting() -> DaemonState {
 struct Nobody;
 
 impl Members for Nobody {
-    fn standing(&self, _identity: &Identity, _key: &shoal_proto::digest::Digest) -> Standing {
+    fn standing(
+        &self,
+        _identity: &Identity,
+        _key: &shoal_proto::digest::Digest,
+        _signed_at: SignedAt,
+    ) -> Standing {
         Standing::Unknown
     }
 }

@@ -18,6 +18,7 @@ use shoal_proto::identity::{
 };
 use shoal_proto::node::Node;
 use shoal_proto::object::Cause;
+use shoal_proto::unlock_key::UnlockKey;
 use shoal_proto::wire;
 use shoal_proto::wire::ca_client::CaClient;
 use tempfile::TempDir;
@@ -63,12 +64,22 @@ impl House {
         address: SocketAddr,
         credentials: Credentials,
     ) -> Self {
+        Self::unlocked(place, home, address, credentials, None).await
+    }
+
+    pub(crate) async fn unlocked(
+        place: TempDir,
+        home: Home,
+        address: SocketAddr,
+        credentials: Credentials,
+        unlock: Option<UnlockKey>,
+    ) -> Self {
         let config = ManagerConfig {
             listen: address,
             state_dir: place.path().join("manager"),
             home: home.clone(),
             socket: Socket::bind(&place.path().join("manager.sock")).unwrap(),
-            unlock: None,
+            unlock,
         };
         let (state, watched) = watch::channel(DaemonState {
             phase: Phase::Running,

@@ -149,12 +149,16 @@ fn first_node(home: &Home, id: NodeId, order: &InitOrder, key: Digest) -> Node {
 /// Gets fresh certificates from whoever can give them.
 #[async_trait::async_trait]
 pub trait Renewer: Send + Sync + 'static {
-    /// A fresh certificate for `current`'s key.
-    async fn renew(&self, current: &Credentials) -> Result<Credentials, JoinError>;
+    /// A fresh certificate for `key`, asked for as `current`.
+    async fn renew(&self, current: &Credentials, key: &PrivateKey) -> Result<Credentials, JoinError>;
 
-    /// Whether the cluster waits for a renewal, because its roots are others than this manager has confirmed.
-    fn roots_changed(&self) -> bool;
+    /// Whether the cluster waits for a renewal that confirms its roots, or that this key is in use now.
+    fn is_awaited(&self, key: Digest) -> bool;
 }
+
+/// A key that is safe on the disk and is to replace the one in use. Locked by whoever changes keys or certificate there, so
+/// that the certificate is always for a key that is kept.
+pub type NextKey = Arc<tokio::sync::Mutex<Option<PrivateKey>>>;
 
 /// The first wait after a renewal failed; doubled up to the longest.
 const RETRY_FIRST: Duration = Duration::from_secs(5);
@@ -162,24 +166,29 @@ const RETRY_LONGEST: Duration = Duration::from_secs(3_600);
 /// Between two looks at the clock and the roots.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-/// Renews at half life and when the roots change, until `stop`. A failure is retried, with growing waits while nothing
-/// presses; the old certificate stays in use.
+/// Renews at half life and when the roots or the key change, until `stop`. A failure is retried, with growing waits while
+/// nothing presses; the old certificate stays in use.
 pub async fn keep_fresh(
     home: Home,
     live: LiveCredentials,
+    next_key: NextKey,
     renewer: Arc<dyn Renewer>,
     stop: CancellationToken,
 ) {
     let mut retry = RETRY_FIRST;
     loop {
+        let mut key = next_key.lock().await;
         let current = live.load();
         let now = system_now();
-        let presses = now > current.certificate().not_after() || renewer.roots_changed();
+        let presses = now > current.certificate().not_after()
+            || key.is_some()
+            || renewer.is_awaited(current.certificate().key());
         let mut wait = LOOK_AGAIN;
         if presses || now >= current.certificate().renew_at() {
-            match renew(&home, &current, &*renewer).await {
+            match renew(&home, &current, key.as_ref().unwrap_or(current.key()), &*renewer).await {
                 Ok(next) => {
                     live.swap(next);
+                    *key = None;
                     retry = RETRY_FIRST;
                     tracing::info!("certificate renewed");
                 }
@@ -190,17 +199,24 @@ pub async fn keep_fresh(
                 }
             }
         }
+        drop(key);
         if sleep_or_stop(wait, &stop).await {
             return;
         }
     }
 }
 
-/// Other roots are used only once they are written: the next renewal confirms them.
-async fn renew(home: &Home, current: &Credentials, renewer: &dyn Renewer) -> Result<Credentials, HomeError> {
-    let next = renewer.renew(current).await?;
+/// Other roots and another key are used only once they are written: the next renewal confirms them.
+async fn renew(
+    home: &Home,
+    current: &Credentials,
+    key: &PrivateKey,
+    renewer: &dyn Renewer,
+) -> Result<Credentials, HomeError> {
+    let next = renewer.renew(current, key).await?;
+    let is_other = next.roots() != current.roots() || next.certificate().key() != current.certificate().key();
     match home.folder.write_certificate(&next) {
-        Err(error) if next.roots() != current.roots() => return Err(error.into()),
+        Err(error) if is_other => return Err(error.into()),
         Err(error) => tracing::error!(%error, "the renewed certificate is in use but could not be written"),
         Ok(()) => {}
     }

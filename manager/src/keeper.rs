@@ -172,7 +172,7 @@ pub fn demoted(node: &Node) -> Node {
     next.plan.role = Role::Worker;
     next.plan.desired_role = Role::Worker;
     next.plan.manager = None;
-    next.plan.keys.manager = None;
+    (next.plan.keys.manager, next.plan.keys.manager_next) = (None, None);
     next
 }
 

@@ -28,9 +28,9 @@ use tonic::transport::Server;
 use crate::api::ca::CaService;
 use crate::api::{Api, ApiConfig, ForwardLayer};
 use crate::autolock;
-use crate::ca::{StateMembers, standing};
+use crate::ca::{StateMembers, standing_so_far};
 use crate::decider::Decider;
-use crate::identity::{Founded, keep_fresh};
+use crate::identity::{Founded, NextKey, keep_fresh};
 use crate::keeper;
 use crate::leader::{self, LeaderHandle};
 use crate::machine::{Reply, StateMachine};
@@ -168,7 +168,13 @@ impl Manager {
         let mut leadership = self.raft.leadership();
         let leads = leadership.wait_for(raft::Leadership::may_decide).await.map(drop);
         leads.map_err(std::io::Error::other)?;
-        let group = recovery::first_group(&self.machine.state(), self.node(), crate::clock::system_now());
+        let key = self.live.load().certificate().key();
+        let group = recovery::first_group(
+            &self.machine.state(),
+            self.node(),
+            key,
+            crate::clock::system_now(),
+        );
         let cause = Cause {
             action: "recover".to_owned(),
             ..Cause::default()
@@ -220,9 +226,10 @@ impl Manager {
             self.live.clone(),
             stop.clone(),
         ));
+        let next_key = NextKey::default();
         self.spawn(autolock::run(
             home.clone(),
-            self.live.clone(),
+            (self.live.clone(), next_key.clone()),
             self.raft.clone(),
             self.machine.clone(),
             stop.clone(),
@@ -230,6 +237,7 @@ impl Manager {
         self.spawn(keep_fresh(
             home,
             self.live.clone(),
+            next_key,
             Arc::new(self.ca.clone()),
             stop,
         ));
@@ -291,8 +299,10 @@ impl Manager {
     /// What this manager's own state says of it.
     #[must_use]
     pub fn standing(&self) -> Standing {
-        let key = self.live.load().certificate().key();
-        standing(&self.machine.state(), &self.identity, &key)
+        // In this order: a key goes out of use before a state forgets it.
+        let (state, own) = (self.machine.state(), self.live.load());
+        let shown = own.certificate();
+        standing_so_far(&state, &self.identity, &shown.key(), shown.signed_at())
     }
 
     /// host:port of every manager the state knows.

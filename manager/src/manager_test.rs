@@ -212,7 +212,7 @@ async fn leaders_and_followers_get_fresh_certificates() {
     let second = first.joined("second").await;
     for house in [&first, &second] {
         let old = house.manager.live.load();
-        let fresh = house.manager.ca.renew(&old).await.unwrap();
+        let fresh = house.manager.ca.renew(&old, old.key()).await.unwrap();
         assert_eq!(fresh.identity(), old.identity());
         assert_ne!(fresh.certificate().der(), old.certificate().der());
     }

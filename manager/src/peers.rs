@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use shoal_proto::digest::Digest;
 use shoal_proto::identity::{Expect, LiveCredentials, dial_lazy};
 use tonic::transport::Channel;
 
@@ -41,13 +42,10 @@ impl Peers {
             reason: format!("{error}"),
         })?;
         let mut expect = Expect::manager(self.live.load().cluster()).node(node);
-        if let Some(key) = self
-            .machine
-            .state()
-            .node(node)
-            .and_then(|node| node.plan.keys.manager)
+        if let Some(node) = self.machine.state().node(node)
+            && let Some(key) = node.plan.keys.manager
         {
-            expect = expect.even_expired_with_key(key);
+            expect = expect.even_expired_with_key(key, node.plan.keys.manager_next);
         }
         Ok(dial_lazy(&manager.address, expect, &self.live))
     }
@@ -57,5 +55,9 @@ impl Peers {
 impl Dial for Peers {
     async fn channel(&self, manager: &Manager) -> Result<Channel, DialError> {
         self.open(manager)
+    }
+
+    fn own_key(&self) -> Option<Digest> {
+        Some(self.live.load().certificate().key())
     }
 }

@@ -38,13 +38,15 @@ pub(crate) async fn ask_in(
     membership: &Membership,
     advertise: &str,
 ) -> Result<(), Status> {
+    let own_key = || manager.live.load().certificate().key();
     let mut last = Status::unavailable("no manager is known");
     for address in membership.managers.iter().filter(|address| *address != advertise) {
-        let expect = Expect::manager(membership.cluster);
+        let (expect, shown) = (Expect::manager(membership.cluster), own_key());
         last = match dial(address, expect, &manager.live).await {
             Err(error) => Status::unavailable(error.to_string()),
             Ok(channel) => match ask_for_place(channel, advertise, manager.raft.id()).await {
                 Ok(_) => return Ok(()),
+                Err(_) if shown != own_key() => Status::unavailable("this manager changed its key meanwhile"),
                 Err(status) => status,
             },
         };

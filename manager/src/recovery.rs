@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use shoal_core::state::{Group, State};
 use shoal_proto::cluster::{Cluster, Recovery};
+use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
+use shoal_proto::node::Node;
 use shoal_proto::time::Timestamp;
 
 use crate::keeper::demoted;
@@ -103,14 +105,23 @@ pub(crate) fn done(state_dir: &Path) -> io::Result<()> {
     raft::sync_dir_of(&path_in(state_dir))
 }
 
-/// A new incarnation of the cluster, in which nobody manages but `survivor`.
-pub(crate) fn first_group(state: &State, survivor: NodeId, now: Timestamp) -> Group {
+/// A new incarnation of the cluster, in which nobody manages but `survivor`. That one is known by the `key` it has: the
+/// entry that brought it may be lost with the others.
+pub(crate) fn first_group(state: &State, survivor: NodeId, key: Digest, now: Timestamp) -> Group {
     let mut group = Group::new();
     for node in state
         .nodes()
         .filter(|node| node.id != survivor && node.plan.keys.manager.is_some())
     {
         group.put(demoted(node));
+    }
+    if let Some(node) = state
+        .node(survivor)
+        .filter(|node| node.plan.keys.manager != Some(key))
+    {
+        let mut node = Node::clone(node);
+        (node.plan.keys.manager, node.plan.keys.manager_next) = (Some(key), None);
+        group.put(node);
     }
     if let Some(cluster) = state.cluster() {
         let since = match cluster.recovery {

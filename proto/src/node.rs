@@ -69,6 +69,9 @@ pub struct NodeKeys {
     /// The same of the manager.
     #[serde(default)]
     pub manager_roots: Option<Digest>,
+    /// The key that the manager is changing to: both count until it renews by this one. Known to managers only.
+    #[serde(default)]
+    pub manager_next: Option<Digest>,
 }
 
 /// A manager's place in Raft.

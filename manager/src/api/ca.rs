@@ -171,7 +171,7 @@ fn refused(refusal: &Refusal) -> Status {
     match refusal {
         Refusal::NoCluster => Status::unavailable(text),
         Refusal::TokenNeeded | Refusal::Token(_) | Refusal::OtherNode(_) => Status::permission_denied(text),
-        Refusal::Gone(_) | Refusal::Clock { .. } => Status::failed_precondition(text),
+        Refusal::Gone(_) | Refusal::Stale(_) | Refusal::Clock { .. } => Status::failed_precondition(text),
         Refusal::TooMany { .. } => Status::resource_exhausted(text),
     }
 }

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use prost::Message as _;
+use shoal_proto::digest::Digest;
 use shoal_proto::identity::{Caller, FORWARDED_FOR};
 use shoal_proto::wire;
 use tonic::Status;
@@ -37,7 +38,7 @@ pub struct Forwarding(Arc<Shared>);
 struct Shared {
     raft: RaftHandle,
     dial: Arc<dyn Dial>,
-    channel: Mutex<Option<(Manager, Channel)>>,
+    channel: Mutex<Option<(Manager, Option<Digest>, Channel)>>,
     /// Since when this manager may lack entries: it knows no leader, or has no room for more. None while all is well.
     behind_since: Mutex<Option<Instant>>,
 }
@@ -151,14 +152,16 @@ impl Forwarding {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
-        if let Some((known, channel)) = kept
+        let own_key = self.0.dial.own_key();
+        if let Some((known, shown, channel)) = kept
+            && shown == own_key
             && known == *leader
         {
             return Ok(channel);
         }
         let channel = self.dialled(leader).await?;
         let mut kept = self.0.channel.lock().unwrap_or_else(PoisonError::into_inner);
-        *kept = Some((leader.clone(), channel.clone()));
+        *kept = Some((leader.clone(), own_key, channel.clone()));
         Ok(channel)
     }
 

@@ -11,7 +11,7 @@ use shoal_core::state::{Group, State};
 use shoal_proto::cluster::Cluster;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
-use shoal_proto::identity::{Identity, JoinToken, Role, Subject};
+use shoal_proto::identity::{Identity, JoinToken, Role, Standing, Subject};
 use shoal_proto::node::{Node, NodeDescription, NodeKeys, NodePlan, NodeStatus, Role as NodeRole};
 use shoal_proto::object::Meta;
 use shoal_proto::time::Timestamp;
@@ -81,6 +81,9 @@ pub enum Refusal {
     /// The node is gone or going.
     #[error("node {0} is not a member any more: join again with --reset")]
     Gone(NodeId),
+    /// The key was replaced or taken away while the call was on its way.
+    #[error("the key that asks for this renewal is not that of node {0} any more")]
+    Stale(NodeId),
     /// The clocks are too far apart.
     #[error("this host's clock is {behind_s} s behind the cluster's: set it, then join again")]
     Clock {
@@ -124,9 +127,11 @@ pub fn admit(
                 let held = Held {
                     key: application.key,
                     roots: Some(super::rotation::wanted(cluster)),
+                    shown: None,
                 };
                 let mut node = with(node, admitted.role, held);
                 if admitted.role == Role::Manager {
+                    node.plan.keys.manager_next = None;
                     node.plan.desired_role = NodeRole::Manager;
                 }
                 group.put(node);
@@ -151,12 +156,14 @@ pub struct Held {
     pub key: Digest,
     /// SHA-256 of the roots that it believes; none from a build that does not say.
     pub roots: Option<Digest>,
+    /// SHA-256 of the key that it called with.
+    pub shown: Option<Digest>,
 }
 
-/// Decides about a fresh certificate for `caller`, whose key `old` the call table has checked against the state.
+/// Decides about a fresh certificate for `caller`.
 ///
 /// # Errors
-/// When the node is gone, or the clocks are too far apart.
+/// When the node is gone or has another key by now, or the clocks are too far apart.
 pub fn renew(
     state: &State,
     caller: &Identity,
@@ -168,7 +175,16 @@ pub fn renew(
     let mut group = Group::new();
     if let Some(id) = caller.node() {
         let node = state.node(id).ok_or(Refusal::Gone(id))?;
-        let next = with(Node::clone(node), caller.role(), held);
+        if held
+            .shown
+            .is_none_or(|key| super::standing(state, caller, &key) != Standing::Current)
+        {
+            return Err(Refusal::Stale(id));
+        }
+        let next = match caller.role() {
+            Role::Manager => with_next(Node::clone(node), held),
+            role => with(Node::clone(node), role, held),
+        };
         if next.plan.keys != node.plan.keys {
             group.put(next);
         }
@@ -269,6 +285,24 @@ fn with(mut node: Node, role: Role, held: Held) -> Node {
         _ => (&mut keys.agent, &mut keys.agent_roots),
     };
     (*key, *roots) = (Some(held.key), held.roots.or(*roots));
+    node
+}
+
+/// A manager's new key takes the place of the old one only when it calls with it: one that took itself for superseded
+/// after a lost answer would wipe its log.
+fn with_next(mut node: Node, held: Held) -> Node {
+    let keys = &mut node.plan.keys;
+    keys.manager = keys
+        .manager_next
+        .take_if(|next| Some(*next) == held.shown)
+        .or(keys.manager);
+    if keys
+        .manager
+        .is_some_and(|key| Some(key) == held.shown && key != held.key)
+    {
+        keys.manager_next = Some(held.key);
+    }
+    keys.manager_roots = held.roots.or(keys.manager_roots);
     node
 }
 

@@ -11,7 +11,7 @@ use rcgen::{
 use shoal_proto::cluster::RootCa;
 use shoal_proto::id::ClusterId;
 use shoal_proto::identity::{
-    BACK_DATED_MS, Certificate, Identity, KeyError, MalformedCertificate, PrivateKey, Root,
+    BACK_DATED_MS, Certificate, Identity, KeyError, MalformedCertificate, PrivateKey, Root, SignedAt,
 };
 use shoal_proto::time::Timestamp;
 
@@ -41,6 +41,7 @@ pub enum AuthorityError {
 pub struct Authority {
     root: Root,
     key: PrivateKey,
+    at: SignedAt,
 }
 
 impl Authority {
@@ -63,6 +64,7 @@ impl Authority {
         Ok(Self {
             root: Root::from_der(certificate.der())?,
             key,
+            at: SignedAt::default(),
         })
     }
 
@@ -74,7 +76,14 @@ impl Authority {
         Ok(Self {
             root: Root::from_pem(&stored.certificate_pem)?,
             key: PrivateKey::from_pem(&stored.key_pem)?,
+            at: SignedAt::default(),
         })
+    }
+
+    /// The same, whose certificates say where the log stands.
+    #[must_use]
+    pub fn at(self, at: SignedAt) -> Self {
+        Self { at, ..self }
     }
 
     /// What the state keeps.
@@ -118,6 +127,9 @@ impl Authority {
         params
             .distinguished_name
             .push(DnType::CommonName, identity.subject.id().to_string());
+        params
+            .distinguished_name
+            .push(DnType::from_oid(&SignedAt::ATTRIBUTE), self.at.to_string());
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         // Whoever listens also dials.

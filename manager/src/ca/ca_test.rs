@@ -469,11 +469,14 @@ fn a_renewal_records_a_new_key_and_changes_nothing_for_the_old_one() {
     let held = |key: &[u8]| super::Held {
         key: Digest::of(key),
         roots: None,
+        shown: Some(Digest::of(b"a")),
     };
     let same = renew(&house.state, &worker, held(b"a"), NOW, NOW).unwrap();
     assert!(same.group.is_empty());
     let new = renew(&house.state, &worker, held(b"b"), NOW, NOW).unwrap();
     house.write(new.group);
+    let late = renew(&house.state, &worker, held(b"c"), NOW, NOW).unwrap_err();
+    assert_eq!(late, Refusal::Stale(worker.node().unwrap()));
     assert_eq!(
         standing(&house.state, &worker, &Digest::of(b"b")),
         Standing::Current

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use shoal_core::state::State;
 use shoal_proto::digest::Digest;
-use shoal_proto::identity::{Identity, Members, Standing, Subject};
+use shoal_proto::identity::{Identity, Members, SignedAt, Standing, Subject};
 
 /// The standing of `identity`, who showed the key with this digest.
 ///
@@ -35,18 +35,38 @@ pub fn standing(state: &State, identity: &Identity, key: &Digest) -> Standing {
             Standing::Unknown
         };
     };
+    let keys = &node.plan.keys;
     let recorded = match identity.subject {
-        Subject::Manager(_) => &node.plan.keys.manager,
-        _ => &node.plan.keys.agent,
+        Subject::Manager(_) => [keys.manager, keys.manager_next],
+        _ => [keys.agent, None],
     };
-    if recorded.as_ref() == Some(key) {
+    if recorded.contains(&Some(*key)) {
         Standing::Current
     } else {
         Standing::Superseded
     }
 }
 
-/// [`standing`] of whatever state is current.
+/// The same, by a state that may be behind. Were it to turn away a key that it has yet to hear of, it would never hear of
+/// it from a leader that has this key.
+#[must_use]
+pub fn standing_so_far(state: &State, identity: &Identity, key: &Digest, signed_at: SignedAt) -> Standing {
+    match standing(state, identity, key) {
+        Standing::Superseded if moment(state) < signed_at => Standing::Unknown,
+        known => known,
+    }
+}
+
+/// How far a state has come.
+#[must_use]
+pub fn moment(state: &State) -> SignedAt {
+    SignedAt {
+        incarnation: state.cluster().map_or(0, |cluster| cluster.incarnation),
+        index: state.index(),
+    }
+}
+
+/// [`standing_so_far`] of whatever state is current.
 pub struct StateMembers<F>(pub F);
 
 impl<F> fmt::Debug for StateMembers<F> {
@@ -56,7 +76,7 @@ impl<F> fmt::Debug for StateMembers<F> {
 }
 
 impl<F: Fn() -> Arc<State> + Send + Sync + 'static> Members for StateMembers<F> {
-    fn standing(&self, identity: &Identity, key: &Digest) -> Standing {
-        standing(&(self.0)(), identity, key)
+    fn standing(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> Standing {
+        standing_so_far(&(self.0)(), identity, key, signed_at)
     }
 }

@@ -14,7 +14,7 @@ mod token;
 pub use admit::{Admission, Application, Held, NODES_MAX, Refusal, admit, renew};
 pub use authority::{Authority, AuthorityError, ROOT_LIFETIME_MS};
 pub use limit::{Limited, RateLimit};
-pub use members::{StateMembers, standing};
+pub use members::{StateMembers, moment, standing, standing_so_far};
 pub use request::{CSR_MAX_BYTES, CsrError, PublicKey};
 pub use token::{
     Admitted, TokenRefused, TooManyTokens, check_token, kept, one_use_token, open_token, requested_token,

@@ -6,6 +6,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use shoal_proto::digest::Digest;
 use shoal_proto::wire::RaftEnvelope;
 use shoal_proto::wire::raft_client::RaftClient;
 use tokio::sync::watch;
@@ -20,6 +21,11 @@ use super::types::Manager;
 pub trait Dial: Send + Sync + 'static {
     /// A new channel to `manager`, which may connect only when it is used. Its other end must prove to be that Node.
     async fn channel(&self, manager: &Manager) -> Result<Channel, DialError>;
+
+    /// The key that new channels show. One that was made with another will soon be turned away, and is not used again.
+    fn own_key(&self) -> Option<Digest> {
+        None
+    }
 }
 
 /// Why no connection can even be tried.
@@ -50,6 +56,7 @@ const STILLBORN_AFTER: Duration = Duration::from_secs(3);
 struct Link {
     channel: Channel,
     address: String,
+    own_key: Option<Digest>,
     made: Instant,
     answered: Option<Instant>,
 }
@@ -118,10 +125,12 @@ impl Links {
         if let Some(channel) = self.kept(&key, to) {
             return Ok(client(channel));
         }
+        let own_key = self.dial.own_key();
         let channel = self.dial.channel(to).await?;
         let link = Link {
             channel: channel.clone(),
             address: to.address.clone(),
+            own_key,
             made: Instant::now(),
             answered: None,
         };
@@ -134,7 +143,7 @@ impl Links {
         known
             .links
             .get(key)
-            .filter(|l| l.address == to.address)
+            .filter(|l| l.address == to.address && l.own_key == self.dial.own_key())
             .map(|l| l.channel.clone())
     }
 

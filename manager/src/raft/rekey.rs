@@ -5,6 +5,7 @@
 use std::io;
 
 use shoal_proto::cluster::Autolock;
+use zeroize::Zeroizing;
 
 use super::handle::RaftHandle;
 
@@ -12,6 +13,11 @@ impl RaftHandle {
     /// How the disk is locked.
     pub async fn autolock(&self) -> Autolock {
         self.inner.keyring.lock().await.autolock()
+    }
+
+    /// What is locked away with its keys.
+    pub async fn deposit(&self) -> Zeroizing<Vec<u8>> {
+        Zeroizing::new(self.inner.keyring.lock().await.deposit().to_vec())
     }
 
     /// Puts the disk under `lock`, and `deposit` with it, where that is newer than the one it has. Whoever knew the key

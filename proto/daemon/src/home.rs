@@ -78,18 +78,18 @@ impl Home {
     /// # Errors
     /// When they are there and cannot be used.
     pub fn load(&self) -> Result<Option<Member>, HomeError> {
-        self.load_with(None)
+        self.load_with(Vec::new())
     }
 
     /// The same, where the key may have been kept under lock.
     ///
     /// # Errors
     /// As [`Home::load`].
-    pub fn load_with(&self, key: Option<PrivateKey>) -> Result<Option<Member>, HomeError> {
+    pub fn load_with(&self, keys: Vec<PrivateKey>) -> Result<Option<Member>, HomeError> {
         let Some(membership) = self.folder.membership(self.machine)? else {
             return Ok(None);
         };
-        let credentials = self.folder.credentials_with(self.kind.role(), key)?;
+        let credentials = self.folder.credentials_with(self.kind.role(), keys)?;
         Ok(credentials.map(|credentials| Member {
             credentials,
             membership,

@@ -54,6 +54,7 @@ fn caller(column: Column, validity: Validity) -> Caller {
         Column::Local => Who::Local { uid: Some(0) },
     };
     Caller {
+        signed_at: Default::default(),
         who,
         key: None,
         validity,

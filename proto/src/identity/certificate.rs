@@ -7,6 +7,7 @@ use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 
 use super::name::{Identity, Role, Subject};
+use super::signed_at::SignedAt;
 use crate::digest::Digest;
 use crate::time::Timestamp;
 
@@ -38,6 +39,7 @@ pub struct Certificate {
     der: CertificateDer<'static>,
     identity: Identity,
     key: Digest,
+    signed_at: SignedAt,
     not_before: Timestamp,
     not_after: Timestamp,
 }
@@ -68,6 +70,7 @@ impl Certificate {
             der: CertificateDer::from(der.to_vec()),
             identity: read_subject(parsed.subject())?,
             key: Digest::of(parsed.public_key().raw),
+            signed_at: read_signed_at(parsed.subject()).unwrap_or_default(),
             not_before: to_timestamp(parsed.validity().not_before.timestamp()),
             not_after: to_timestamp(parsed.validity().not_after.timestamp()),
         })
@@ -103,6 +106,12 @@ impl Certificate {
     #[must_use]
     pub const fn key(&self) -> Digest {
         self.key
+    }
+
+    /// Where the log stood when it was signed.
+    #[must_use]
+    pub const fn signed_at(&self) -> SignedAt {
+        self.signed_at
     }
 
     /// From when it is valid.
@@ -252,6 +261,15 @@ fn read_subject(name: &X509Name<'_>) -> Result<Identity, MalformedCertificate> {
         cluster: cluster.parse().map_err(|_| bad("cluster", cluster))?,
         subject: Subject::new(role, id).map_err(|_| bad("id", id))?,
     })
+}
+
+fn read_signed_at(name: &X509Name<'_>) -> Option<SignedAt> {
+    let part = name.iter_attributes().find(|part| {
+        part.attr_type()
+            .iter()
+            .is_some_and(|arcs| arcs.eq(SignedAt::ATTRIBUTE))
+    })?;
+    SignedAt::parse(part.as_str().ok()?)
 }
 
 fn one<'a>(

@@ -80,7 +80,7 @@ impl Ca for Echo {
 struct Everybody(Standing);
 
 impl Members for Everybody {
-    fn standing(&self, _identity: &Identity, _key: &Digest) -> Standing {
+    fn standing(&self, _identity: &Identity, _key: &Digest, _signed_at: super::SignedAt) -> Standing {
         self.0
     }
 }
@@ -275,14 +275,18 @@ async fn an_expired_manager_is_reached_only_by_who_knows_its_key() {
         refused(dial(&address, expect, &live).await),
         VerifyError::Expired { .. }
     ));
-    let wrong = expect.even_expired_with_key(Digest::of(b"other"));
+    let wrong = expect.even_expired_with_key(Digest::of(b"other"), None);
     assert!(matches!(
         refused(dial(&address, wrong, &live).await),
         VerifyError::Expired { .. }
     ));
-    dial(&address, expect.even_expired_with_key(key), &live)
-        .await
-        .unwrap();
+    dial(
+        &address,
+        expect.even_expired_with_key(Digest::of(b"former"), Some(key)),
+        &live,
+    )
+    .await
+    .unwrap();
 }
 
 #[tokio::test]
@@ -333,6 +337,10 @@ async fn forwarded_as(address: &str, ca: &TestCa, by: Subject, caller: &Caller) 
 
 fn member(ca: &TestCa, subject: Subject) -> Caller {
     Caller {
+        signed_at: super::SignedAt {
+            incarnation: 1,
+            index: 7,
+        },
         who: Who::Member(Identity {
             cluster: ca.cluster,
             subject,

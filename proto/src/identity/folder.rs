@@ -177,17 +177,17 @@ impl Folder {
     /// # Errors
     /// When a file is missing, damaged, or does not go with the others.
     pub fn credentials(&self, role: Role) -> Result<Option<Credentials>, FolderError> {
-        self.credentials_with(role, None)
+        self.credentials_with(role, Vec::new())
     }
 
-    /// The same, where the key may have been kept elsewhere.
+    /// The same, where the key may be among some that were kept elsewhere.
     ///
     /// # Errors
     /// As [`Folder::credentials`].
     pub fn credentials_with(
         &self,
         role: Role,
-        key: Option<PrivateKey>,
+        keys: Vec<PrivateKey>,
     ) -> Result<Option<Credentials>, FolderError> {
         let path = self.certificate_file(role);
         let Some(pem) = read(&path)? else { return Ok(None) };
@@ -201,6 +201,9 @@ impl Folder {
             Some(own) => own,
             None => self.roots()?.ok_or_else(|| missing(self.path.join(ROOT_FILE)))?,
         };
+        let key = keys
+            .into_iter()
+            .find(|key| key.public_digest() == certificate.key());
         let key = key.map_or_else(|| self.key_of(role, &certificate), Ok)?;
         Credentials::new(roots, certificate, key)
             .map(Some)

@@ -9,6 +9,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 
 use super::name::{Identity, Role, Subject};
 use super::peer::{Caller, Validity, Who};
+use super::signed_at::SignedAt;
 use crate::digest::Digest;
 use crate::id::ClusterId;
 
@@ -35,7 +36,8 @@ impl Caller {
         let address = self
             .address
             .map_or_else(|| "-".to_owned(), |address| address.to_string());
-        write!(text, " {key} {validity} {address}").expect("writing to a string does not fail");
+        write!(text, " {key} {validity} {address} {}", self.signed_at)
+            .expect("writing to a string does not fail");
         text.parse()
             .expect("ids, digests and addresses are visible ascii")
     }
@@ -44,7 +46,7 @@ impl Caller {
 /// Reads the header, on behalf of manager `via` of `cluster`.
 pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Caller> {
     let fields: Vec<&str> = text.split(' ').collect();
-    let &[kind, id, key, validity, address] = fields.as_slice() else {
+    let &[kind, id, key, validity, address, signed_at] = fields.as_slice() else {
         return None;
     };
     let who = match kind {
@@ -72,6 +74,7 @@ pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Ca
     Some(Caller {
         who,
         key,
+        signed_at: SignedAt::parse(signed_at)?,
         validity,
         address,
         via: via.node(),

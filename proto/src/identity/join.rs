@@ -141,17 +141,17 @@ pub async fn join_through(
 /// When the manager refuses.
 pub async fn renew(channel: Channel, current: &Credentials) -> Result<Joined, JoinError> {
     let mut client = wire::ca_client::CaClient::new(channel);
-    let answer = client.renew_certificate(renewal(current)?).await?;
-    accept_renewal(current, answer.into_inner())
+    let answer = client.renew_certificate(renewal(current, current.key())?).await?;
+    accept_renewal(current, current.key(), answer.into_inner())
 }
 
-/// The question of [`renew`]. It confirms the roots of `current`, which must be on the disk.
+/// The question of [`renew`], for the same key or another. It confirms the roots of `current`, which must be on the disk.
 ///
 /// # Errors
 /// When the key cannot sign.
-pub fn renewal(current: &Credentials) -> Result<wire::RenewCertificateRequest, KeyError> {
+pub fn renewal(current: &Credentials, key: &PrivateKey) -> Result<wire::RenewCertificateRequest, KeyError> {
     Ok(wire::RenewCertificateRequest {
-        csr: current.key().request()?,
+        csr: key.request()?,
         clock_ms: clock::now().as_ms(),
         roots: current.roots().digest().as_bytes().to_vec(),
     })
@@ -163,9 +163,10 @@ pub fn renewal(current: &Credentials) -> Result<wire::RenewCertificateRequest, K
 /// When the answer is not for that key and cluster.
 pub fn accept_renewal(
     current: &Credentials,
+    key: &PrivateKey,
     answer: wire::RenewCertificateResponse,
 ) -> Result<Joined, JoinError> {
-    let key = PrivateKey::from_der(&current.key().to_der())?;
+    let key = PrivateKey::from_der(&key.to_der())?;
     let credentials = accept_issued(key, &answer.issued.unwrap_or_default())?;
     if credentials.identity().cluster != current.cluster() {
         return Err(JoinError::Other(credentials.identity()));

@@ -14,12 +14,13 @@ use super::call_table::{Denied, Standing, decide};
 use super::forward::{FORWARDED_FOR, parse};
 use super::name::{Identity, Role};
 use super::peer::{Caller, Peer, Validity, Who};
+use super::signed_at::SignedAt;
 use crate::digest::Digest;
 
 /// What the state knows of certificates' holders, now. Asked at every call: a role that was taken away is gone at once.
 pub trait Members: Send + Sync + 'static {
-    /// The standing of `identity`, which showed the key with this digest.
-    fn standing(&self, identity: &Identity, key: &Digest) -> Standing;
+    /// The standing of `identity`, which showed the key with this digest in a certificate of that moment.
+    fn standing(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> Standing;
 }
 
 /// Guards every service it is put around.
@@ -108,7 +109,7 @@ impl<S> Guarded<S> {
 
     fn standing(&self, caller: &Caller) -> Standing {
         match (&caller.who, &caller.key) {
-            (Who::Member(identity), Some(key)) => self.members.standing(identity, key),
+            (Who::Member(identity), Some(key)) => self.members.standing(identity, key, caller.signed_at),
             _ => Standing::Unknown,
         }
     }
@@ -125,7 +126,11 @@ impl<S> Guarded<S> {
         else {
             return refuse("only a manager may forward calls");
         };
-        if self.standing(direct) != Standing::Current || direct.validity != Validity::Valid {
+        let standing = self.standing(direct);
+        if standing == Standing::Unknown {
+            return Err(Status::unavailable(Denied::Unknown.to_string()));
+        }
+        if standing != Standing::Current || direct.validity != Validity::Valid {
             return refuse("the forwarding manager is not a current member");
         }
         match parse(header, via.cluster, via) {

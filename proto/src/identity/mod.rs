@@ -20,6 +20,7 @@ mod name;
 mod peer;
 #[cfg(feature = "wire")]
 mod place;
+mod signed_at;
 mod token;
 mod verify;
 
@@ -31,6 +32,7 @@ pub use folder::{FORMAT, Folder, FolderError, Former, MANAGERS_MAX, Membership};
 pub use key::{KeyError, PrivateKey};
 pub use machine::{MACHINE_ID_FILE, machine_digest};
 pub use name::{Expect, Identity, InvalidRole, Role, Subject};
+pub use signed_at::SignedAt;
 
 // Running. Wrap credentials once, `LiveCredentials::new(credentials)`, and clone that everywhere; after a renewal
 // `live.swap(new)`: new connections use the new certificate. `Certificate::renew_at` says when.

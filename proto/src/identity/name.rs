@@ -159,8 +159,8 @@ pub struct Expect {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expired {
     Refuse,
-    /// Goes on when the public key is the recorded one.
-    AcceptKey(Digest),
+    /// Goes on when the public key is the recorded one, or the one that is to follow it.
+    AcceptKey(Digest, Option<Digest>),
 }
 
 impl Expect {
@@ -188,11 +188,11 @@ impl Expect {
         self
     }
 
-    /// Goes on although the certificate has expired, if its public key is this one, which the state has recorded. For
+    /// Goes on although the certificate has expired, if its public key is one of these, which the state has recorded. For
     /// manager to manager Raft only: a cluster that was off for longer than its certificates live must come back.
     #[must_use]
-    pub const fn even_expired_with_key(mut self, recorded: Digest) -> Self {
-        self.expired = Expired::AcceptKey(recorded);
+    pub const fn even_expired_with_key(mut self, recorded: Digest, next: Option<Digest>) -> Self {
+        self.expired = Expired::AcceptKey(recorded, next);
         self
     }
 }

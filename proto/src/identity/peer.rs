@@ -9,6 +9,7 @@ use tonic::transport::server::Connected;
 
 use super::certificate::Certificate;
 use super::name::{Identity, Role, Subject};
+use super::signed_at::SignedAt;
 use crate::digest::Digest;
 use crate::id::NodeId;
 use crate::object::Actor;
@@ -37,6 +38,8 @@ pub struct Shown {
     pub identity: Identity,
     /// SHA-256 of the public key.
     pub key: Digest,
+    /// Where the log stood when it was signed.
+    pub signed_at: SignedAt,
     /// In its time or past it, when the connection was made.
     pub validity: Validity,
 }
@@ -60,6 +63,7 @@ impl Shown {
         Self {
             identity: certificate.identity(),
             key: certificate.key(),
+            signed_at: certificate.signed_at(),
             validity,
         }
     }
@@ -86,6 +90,8 @@ pub struct Caller {
     pub who: Who,
     /// SHA-256 of the public key of the certificate shown.
     pub key: Option<Digest>,
+    /// Where the log stood when that certificate was signed.
+    pub signed_at: SignedAt,
     /// Whether that certificate was in its time.
     pub validity: Validity,
     /// Where from, over TLS. For a forwarded call: the forwarding manager's address.
@@ -101,6 +107,7 @@ impl Caller {
         let mut caller = Self {
             who: Who::Anonymous,
             key: None,
+            signed_at: SignedAt::default(),
             validity: Validity::Valid,
             address: None,
             via: None,
@@ -112,6 +119,7 @@ impl Caller {
                 if let Some(shown) = shown {
                     caller.who = Who::Member(shown.identity);
                     caller.key = Some(shown.key);
+                    caller.signed_at = shown.signed_at;
                     caller.validity = shown.validity;
                 }
             }

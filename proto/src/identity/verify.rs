@@ -147,7 +147,7 @@ fn check_expected(certificate: &Certificate, expect: &Expect, now: Timestamp) ->
     }
     check_begun(certificate, now)?;
     match expect.expired {
-        Expired::AcceptKey(key) if key == certificate.key() => Ok(()),
+        Expired::AcceptKey(key, next) if [Some(key), next].contains(&Some(certificate.key())) => Ok(()),
         _ => check_not_expired(certificate, now),
     }
 }

@@ -14,7 +14,8 @@ use tonic::Status;
 use super::{ATTEMPTS, CaService, is_conflict, managers, now, refused};
 use crate::api::fault;
 use crate::ca::{
-    Admission, Application, Authority, AuthorityError, Held, PublicKey, Refusal, admit, rotation, standing,
+    Admission, Application, Authority, AuthorityError, Held, PublicKey, Refusal, admit, moment, rotation,
+    standing,
 };
 
 impl CaService {
@@ -147,6 +148,7 @@ impl CaService {
         let clock = Timestamp::from_ms(request.clock_ms);
         let held = Held {
             key: key.digest(),
+            shown: caller.key,
             roots: request.roots.as_slice().try_into().ok().map(Digest::from_bytes),
         };
         let decide =
@@ -168,7 +170,9 @@ fn public_key(csr: &[u8]) -> Result<PublicKey, Status> {
 fn sign(state: &State, key: &PublicKey, identity: &Identity) -> Result<wire::Issued, Status> {
     let broken = |error: AuthorityError| Status::internal(error.to_string());
     let cluster = state.cluster().ok_or_else(|| refused(&Refusal::NoCluster))?;
-    let authority = Authority::from_state(rotation::signer(cluster, identity.role())).map_err(broken)?;
+    let authority = Authority::from_state(rotation::signer(cluster, identity.role()))
+        .map_err(broken)?
+        .at(moment(state));
     let lifetime_ms = cluster.spec.certificate_lifetime_ms;
     let certificate = authority
         .sign(key, identity, now(state), lifetime_ms)

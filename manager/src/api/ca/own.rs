@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use shoal_proto::digest::Digest;
 use shoal_proto::identity::{
-    Caller, Credentials, JoinError, Role, Validity, Who, accept_renewal, renew, renewal,
+    Caller, Credentials, JoinError, PrivateKey, Role, Validity, Who, accept_renewal, renewal,
 };
 use shoal_proto::wire;
+use shoal_proto::wire::ca_client::CaClient;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -20,32 +22,35 @@ const LEADER_WAIT: Duration = Duration::from_secs(4);
 impl Renewer for CaService {
     /// The leader signs for itself; the others ask it. The channel is dialled with the certificate that is to be renewed,
     /// which may have expired.
-    async fn renew(&self, current: &Credentials) -> Result<Credentials, JoinError> {
+    async fn renew(&self, current: &Credentials, key: &PrivateKey) -> Result<Credentials, JoinError> {
         if let Some(channel) = self.leader_elsewhere().await? {
-            return Ok(renew(channel, current).await?.credentials);
+            let answer = CaClient::new(channel)
+                .renew_certificate(renewal(current, key)?)
+                .await?;
+            return Ok(accept_renewal(current, key, answer.into_inner())?.credentials);
         }
         let caller = Caller {
             who: Who::Member(current.identity()),
             key: Some(current.certificate().key()),
+            signed_at: current.certificate().signed_at(),
             validity: Validity::Valid,
             address: None,
             via: None,
         };
         let request = wire::RenewCertificateRequest {
             clock_ms: now(&self.inner.machine.state()).as_ms(),
-            ..renewal(current)?
+            ..renewal(current, key)?
         };
         let answer = self.renew_for(&caller, &request).await?;
-        Ok(accept_renewal(current, answer)?.credentials)
+        Ok(accept_renewal(current, key, answer)?.credentials)
     }
 
-    fn roots_changed(&self) -> bool {
+    fn is_awaited(&self, key: Digest) -> bool {
         let state = self.inner.machine.state();
         let node = self.inner.identity.node().and_then(|id| state.node(id));
-        state
-            .cluster()
-            .zip(node)
-            .is_some_and(|(cluster, node)| rotation::is_behind(cluster, node, Role::Manager))
+        state.cluster().zip(node).is_some_and(|(cluster, node)| {
+            node.plan.keys.manager_next == Some(key) || rotation::is_behind(cluster, node, Role::Manager)
+        })
     }
 }
 

@@ -1,20 +1,20 @@
 //! What is told of services, on a state that no leader has looked at.
 
-use shoal_core::state::Group;
+use shoal_core::ids::IdSource;
+use shoal_core::service::revise::{Request, create};
+use shoal_core::state::{Group, Proposal, State};
+use shoal_proto::id::NodeId;
 use shoal_proto::node::{Availability, Node, NodeDescription, NodePlan, NodeState, NodeStatus};
-use shoal_proto::object::Meta;
-use shoal_proto::service::Mode;
-use shoal_proto::stack::StackSpec;
+use shoal_proto::object::{Cause, Meta};
+use shoal_proto::service::{Mode, ServiceSpec};
 use shoal_proto::time::Timestamp;
 
 use super::row;
-use crate::api::control::stack_house::{House, service};
-use crate::api::control::stack_plan::Prune;
 
-fn node(house: &mut House, availability: Availability) {
+fn node(id: NodeId, availability: Availability) -> Group {
     let mut group = Group::new();
     group.put(Node {
-        id: house.ids.node(Timestamp::from_ms(1_000)),
+        id,
         meta: Meta::default(),
         plan: NodePlan {
             availability,
@@ -26,23 +26,32 @@ fn node(house: &mut House, availability: Availability) {
             ..NodeStatus::default()
         },
     });
-    house.apply(group);
+    group
 }
 
 #[test]
 fn a_new_service_on_every_node_wants_a_task_on_each_that_takes_one() {
-    let mut house = House::new();
-    for availability in [Availability::Active, Availability::Active, Availability::Drain] {
-        node(&mut house, availability);
-    }
-    let mut agent = service("shop_agent", "agent:1");
-    agent.settings.mode = Mode::Global;
-    let spec = StackSpec {
-        name: "shop".to_owned(),
-        services: vec![agent],
-        ..StackSpec::default()
+    let (mut state, mut ids, now) = (
+        State::default(),
+        IdSource::from_seed(1),
+        Timestamp::from_ms(1_000),
+    );
+    let all = [Availability::Active, Availability::Active, Availability::Drain];
+    let mut groups = all.map(|availability| node(ids.node(now), availability)).to_vec();
+    let mut spec = ServiceSpec {
+        name: "agent".to_owned(),
+        settings: Default::default(),
+        template: Default::default(),
     };
-    house.deploy(&spec, Prune::Nothing).unwrap();
-    let told = row(&house.state, house.state.service_named("shop_agent").unwrap());
+    (spec.settings.mode, spec.template.container.image) = (Mode::Global, "agent:1".to_owned());
+    let mut request = Request {
+        state: &state,
+        ids: &mut ids,
+        now,
+        writer: "me",
+    };
+    groups.push(create(&mut request, spec, None).unwrap().group);
+    state.apply(1, &Proposal::new(now, Cause::default(), groups));
+    let told = row(&state, state.service_named("agent").unwrap());
     assert_eq!((told.running_tasks, told.desired_tasks), (0, 2));
 }
