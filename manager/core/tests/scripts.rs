@@ -8,6 +8,7 @@ mod world;
 use std::path::{Path, PathBuf};
 
 use language::Story;
+use world::Patience;
 
 const OUTPUT: &str = "    ";
 
@@ -93,47 +94,36 @@ fn difference(path: &Path, text: &str, played: &str) -> String {
     )
 }
 
-/// Stories of updates, restarts and drains. Where nodes are lost or a deadline passes, the times of a new leader are longer
-/// on purpose.
-const CUT: [&str; 9] = [
-    "crash_loop",
-    "depends_on_update",
-    "global_update",
-    "scale_during_update",
-    "drain",
-    "rollback",
-    "steer",
-    "update_",
-    "volume_update",
-];
+/// Words of the stories in which something is replaced step by step.
+const REPLACES: [&str; 6] = ["update", "deploy", "rollback", "drain", "rebalance", "image"];
 
-/// Cuts of one story; a longer one is cut at even distances, for the time it takes grows with the square of its looks.
-const LOOKS_MAX: usize = 50;
+/// Stories of the same steps with so many tasks that to play them once for each takes minutes.
+const LARGE: [&str; 2] = ["many.script", "rebalance_budget.script"];
 
 #[test]
-fn whenever_a_leader_is_lost_in_an_update_the_next_one_brings_it_to_the_same_end() {
-    let mut cuts = 0;
+fn at_whichever_step_a_leader_is_lost_the_next_one_brings_the_story_to_the_same_end() {
+    let (mut cuts, mut wrong) = (0, Vec::new());
     for path in scripts() {
-        let name = path
-            .file_stem()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned();
-        if !CUT.iter().any(|beginning| name.starts_with(beginning)) {
-            continue;
-        }
         let text = std::fs::read_to_string(&path).expect("a script");
-        if text.contains("\nlose ") || name == "update_deadline" {
+        let says = |word: &str| text.contains(&format!("\n{word} "));
+        if !REPLACES.into_iter().any(says) || LARGE.iter().any(|name| path.ends_with(name)) {
             continue;
         }
         let whole = play_with(&text, Story::new());
-        for look in (1..=whole.looks()).step_by(whole.looks().div_ceil(LOOKS_MAX)) {
-            let cut = play_with(&text, Story::cut_at(look));
-            assert_eq!(cut.outcome(), whole.outcome(), "{name}, cut before look {look}");
+        // A new leader waits longer for silent nodes and slow tasks, and the rest of such a story may come too early for
+        // it. All invariants hold then, too; and nothing but that wait may be the cause.
+        let is_timed = says("lose") || text.contains(" deadline=");
+        for &look in whole.steps() {
+            let ends_alike =
+                |patience| play_with(&text, Story::cut_at(look, patience)).outcome() == whole.outcome();
+            if !(ends_alike(Patience::Anew) || (is_timed && ends_alike(Patience::AsBefore))) {
+                wrong.push(format!("{}, cut before look {look}", path.display()));
+            }
             cuts += 1;
         }
     }
-    assert!(cuts > 300, "only {cuts} moments were tried");
+    assert!(wrong.is_empty(), "of {cuts} cuts: {wrong:#?}");
+    assert!(cuts > 2_000, "only {cuts} moments were tried");
 }
 
 fn play_with(text: &str, mut story: Story) -> Story {

@@ -2,20 +2,25 @@
 
 use std::collections::BTreeMap;
 
+use shoal_core::plan::Plan;
 use shoal_core::scheduler::rebalance;
 use shoal_core::service::revise::{self, RollbackScope};
 use shoal_core::service::steer;
+use shoal_core::stack::deploy::{Prune, StackOrder, deploy};
+use shoal_core::stack::{Asker, Telling};
 use shoal_core::state::Group;
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::container::{LogDriver, Mount, MountKind};
 use shoal_proto::dependency::{Condition, Dependency};
 use shoal_proto::id::ServiceId;
 use shoal_proto::node::{Availability, Role};
+use shoal_proto::object::{Actor, Cause};
 use shoal_proto::reason::Reason;
 use shoal_proto::resources::Resources;
 use shoal_proto::service::{
     HostPort, Mode, Placement, Platform, Protocol, RestartCondition, ServiceSpec, TaskTemplate,
 };
+use shoal_proto::stack::StackSpec;
 use shoal_proto::task::{Fault, Task, TaskState};
 use shoal_proto::update::{FailureAction, Steering, UpdateOrder, UpdatePolicy};
 use shoal_proto::volume::Volume;
@@ -23,7 +28,7 @@ use shoal_proto::volume::Volume;
 use crate::world::agent::{Habit, Rebooted};
 use crate::world::net;
 use crate::world::tell;
-use crate::world::{World, lent, needs};
+use crate::world::{Patience, World, lent, needs};
 
 pub(crate) struct Story {
     world: World,
@@ -35,15 +40,15 @@ impl Story {
     }
 
     /// The same, where another manager takes over before the leader's look of that number.
-    pub(crate) fn cut_at(look: usize) -> Self {
+    pub(crate) fn cut_at(look: usize, patience: Patience) -> Self {
         let mut story = Self::new();
-        story.world.cut_at = Some(look);
+        story.world.cut_at = Some((look, patience));
         story
     }
 
-    /// How often the leader has looked so far.
-    pub(crate) fn looks(&self) -> usize {
-        self.world.looks
+    /// The looks so far at which the leader found something new or decided something.
+    pub(crate) fn steps(&self) -> &[usize] {
+        &self.world.steps
     }
 
     /// How things stand: each service with its rollout, and each slot with its tasks.
@@ -58,6 +63,9 @@ impl Story {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (command, rest) = words.split_first().expect("a command");
         self.command(command, rest);
+        if rest.last() == Some(&"quietly") {
+            self.world.told.clear();
+        }
         std::mem::take(&mut self.world.told)
     }
 
@@ -81,6 +89,7 @@ impl Story {
             }
             "node" => self.node(first, &rest[1..]),
             "service" => self.create(first, &rest[1..]),
+            "deploy" => self.deploy(first, &rest[1..]),
             "update" => self.update(first, &rest[1..]),
             "scale" => {
                 let (id, replicas) = (self.id(first), rest[1].parse().expect("a number"));
@@ -99,12 +108,7 @@ impl Story {
                 self.world.operator(|request| revise::remove(request, id));
             }
             "cluster" => self.cluster(&settings(rest)),
-            "settle" => {
-                self.world.settle();
-                if first == "quietly" {
-                    self.world.told.clear();
-                }
-            }
+            "settle" => self.world.settle(),
             "count" => {
                 let id = self.id(first);
                 let mut nodes: BTreeMap<&str, usize> = BTreeMap::new();
@@ -236,25 +240,46 @@ impl Story {
     }
 
     fn create(&mut self, name: &str, rest: &[&str]) {
-        let mut spec = ServiceSpec {
+        self.world
+            .operator(|request| revise::create(request, written(name, rest), None));
+    }
+
+    /// `deploy shop db image=db:1 + web replicas=2`
+    fn deploy(&mut self, name: &str, rest: &[&str]) {
+        let services = rest
+            .split(|word| *word == "+")
+            .map(|words| written(words[0], &words[1..]));
+        let spec = StackSpec {
             name: name.to_owned(),
-            settings: Default::default(),
-            template: TaskTemplate::default(),
+            services: services.collect(),
+            ..StackSpec::default()
         };
-        "app:1".clone_into(&mut spec.template.container.image);
-        spec.settings.restart.delay_ms = 5_000;
-        apply_settings(&mut spec, &settings(rest));
-        self.world.operator(|request| revise::create(request, spec, None));
+        let cause = Cause {
+            actor: Actor::Operator("ann".to_owned()),
+            action: String::new(),
+        };
+        let order = StackOrder {
+            spec: &spec,
+            prune: Prune::Services,
+            asker: Asker {
+                writer: "ann",
+                cause: &cause,
+                telling: Telling::Outcome,
+            },
+        };
+        let world = &mut self.world;
+        let mut plan = Plan {
+            state: &world.state,
+            ids: &mut world.ids,
+            now: world.now,
+        };
+        let planned = deploy(&mut plan, &order).expect("a stack that can be deployed");
+        world.apply_for(cause, vec![planned.group]);
     }
 
     fn update(&mut self, name: &str, rest: &[&str]) {
         let service = self.world.service_named(name);
-        let revision = self.world.state.revision(service.revision).expect("its revision");
-        let mut spec = ServiceSpec {
-            name: name.to_owned(),
-            settings: service.settings.clone(),
-            template: TaskTemplate::clone(&revision.template),
-        };
+        let mut spec = self.world.state.spec_of(&service).expect("its revision");
         apply_settings(&mut spec, &settings(rest));
         self.world
             .operator(|request| revise::update(request, service.id, spec));
@@ -601,4 +626,17 @@ fn duration_ms(text: &str) -> u64 {
         "h" => number * 3_600_000,
         _ => panic!("{text:?} has no known unit"),
     }
+}
+
+/// A service as a line asks for it.
+fn written(name: &str, rest: &[&str]) -> ServiceSpec {
+    let mut spec = ServiceSpec {
+        name: name.to_owned(),
+        settings: Default::default(),
+        template: TaskTemplate::default(),
+    };
+    "app:1".clone_into(&mut spec.template.container.image);
+    spec.settings.restart.delay_ms = 5_000;
+    apply_settings(&mut spec, &settings(rest));
+    spec
 }

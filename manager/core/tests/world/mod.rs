@@ -14,6 +14,7 @@ use shoal_core::invariants::{self, Transition};
 use shoal_core::leader::Leader;
 use shoal_core::service::Planned;
 use shoal_core::service::revise::Request;
+use shoal_core::stack::outcome::follow;
 use shoal_core::state::{Change, Group, Proposal, State};
 use shoal_proto::cluster::{Cluster, RootCa};
 use shoal_proto::generic::{self, Things, Wish, Wishes};
@@ -32,6 +33,15 @@ const STEPS_MAX: usize = 400;
 
 /// Looks at a state.
 pub(crate) type Watcher = Box<dyn FnMut(&State)>;
+
+/// How long a new leader waits for silent nodes and slow tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Patience {
+    /// From its own beginning, as a real one does.
+    Anew,
+    /// No longer than the old one would have.
+    AsBefore,
+}
 
 /// A cluster.
 pub(crate) struct World {
@@ -58,8 +68,12 @@ pub(crate) struct World {
     pub(crate) contention: usize,
     /// Looks of the leader so far.
     pub(crate) looks: usize,
+    /// Those of them that found something new or decided something: the steps of a story.
+    pub(crate) steps: Vec<usize>,
     /// Before which look another manager takes over.
-    pub(crate) cut_at: Option<usize>,
+    pub(crate) cut_at: Option<(usize, Patience)>,
+    /// Index of the state at the last look.
+    looked_at: u64,
     decided: usize,
     wake_at: Option<Timestamp>,
     leaders: u64,
@@ -84,7 +98,9 @@ impl World {
             watcher: None,
             contention: 0,
             looks: 0,
+            steps: Vec::new(),
             cut_at: None,
+            looked_at: 0,
             decided: 0,
             wake_at: None,
             leaders: seed,
@@ -101,7 +117,7 @@ impl World {
         self.apply_for(Cause::default(), groups);
     }
 
-    fn apply_for(&mut self, cause: Cause, groups: Vec<Group>) {
+    pub(crate) fn apply_for(&mut self, cause: Cause, groups: Vec<Group>) {
         if groups.is_empty() {
             return;
         }
@@ -139,9 +155,35 @@ impl World {
     /// One look of the leader; whether it changed anything.
     pub(crate) fn step(&mut self) -> bool {
         self.looks += 1;
-        if self.cut_at == Some(self.looks) {
+        if let Some((_, patience)) = self.cut_at.filter(|(look, _)| *look == self.looks) {
+            let seen = self.seen.clone();
             self.change_leader();
+            if patience == Patience::AsBefore {
+                self.seen = seen;
+            }
         }
+        let index = self.state.index();
+        let any = self.follow_stacks() || self.decide();
+        if std::mem::replace(&mut self.looked_at, index) != index || any {
+            self.steps.push(self.looks);
+        }
+        any
+    }
+
+    fn follow_stacks(&mut self) -> bool {
+        let due = self
+            .state
+            .stacks()
+            .find_map(|stack| follow(&self.state, &mut self.ids, self.now, stack));
+        let Some((group, words)) = due else {
+            return false;
+        };
+        tell::say(self, words);
+        self.apply(vec![group]);
+        true
+    }
+
+    fn decide(&mut self) -> bool {
         self.heartbeats();
         let step = self.leader.step(&self.state, &self.seen, self.now);
         self.wake_at = step.wake_at;

@@ -291,6 +291,13 @@ pub(crate) fn outcome(world: &World) -> Vec<String> {
             ));
         }
     }
+    for revision in state.stacks().flat_map(|stack| &stack.revisions) {
+        let outcome = revision.outcome.as_ref().map(|outcome| outcome.state);
+        lines.push(format!(
+            "stack r{} {outcome:?} restores {:?}",
+            revision.number, revision.restores
+        ));
+    }
     lines.extend(
         world
             .made
