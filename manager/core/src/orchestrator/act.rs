@@ -88,7 +88,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         let policy = &self.scope.service.settings.restart;
         let slot = self.slot(facts.key);
         let spent = slot.is_some_and(|slot| restart::is_spent(policy, slot));
-        let begins = self.plan.begin.contains(&facts.key);
+        // One that failed in the rollout gets no other turn, and the rollout waits for it.
+        let begins = self.plan.begin.contains(&facts.key) || self.plan.retry.contains(&facts.key);
         if spent && !begins {
             return;
         }
