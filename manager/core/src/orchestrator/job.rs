@@ -104,7 +104,13 @@ pub(super) fn reconcile<'a>(
         Mode::ReplicatedJob {
             max_concurrent,
             total_completions,
-        } => numbered(&stages, total_completions, max_concurrent),
+        } => {
+            let done = slots
+                .values()
+                .filter(|facts| stages.get(&facts.key) == Some(&Stage::Complete));
+            let needless = done.filter(|facts| is_busy(scope, facts, draft.now)).count();
+            numbered(&stages, total_completions, max_concurrent, needless)
+        }
         _ => on_nodes(scope, &stages),
     };
     for (key, surplus) in &course.roster.surplus {
@@ -137,7 +143,8 @@ fn end_older(draft: &mut Draft<'_>, scope: &Scope<'_>, slots: &BTreeMap<SlotKey,
 }
 
 /// So many slots, and so many of them at once. What runs or is done stays before what failed when fewer are asked for.
-fn numbered(stages: &BTreeMap<SlotKey, Stage>, total: u64, at_once: u64) -> Course {
+/// `needless` tasks still work in slots that another has done.
+fn numbered(stages: &BTreeMap<SlotKey, Stage>, total: u64, at_once: u64, needless: usize) -> Course {
     let total = usize::try_from(total).unwrap_or(usize::MAX);
     let at_once = match at_once {
         0 => usize::MAX,
@@ -152,7 +159,7 @@ fn numbered(stages: &BTreeMap<SlotKey, Stage>, total: u64, at_once: u64) -> Cour
     let free = (1_u64..).map(SlotKey::Number).filter(|key| !kept.contains(key));
     let free: Vec<SlotKey> = free.take(total - kept.len()).collect();
     // A new task may wait in a slot whose old one still stops; elsewhere that one takes up room.
-    let room = at_once.saturating_sub(count(Stage::Active));
+    let room = at_once.saturating_sub(count(Stage::Active) + needless);
     let stops = |key: &&SlotKey| stages.get(key) == Some(&Stage::Stopping);
     let in_turn = free.iter().filter(stops).take(room);
     let fresh = free.iter().filter(|key| !stops(key));
@@ -321,6 +328,15 @@ fn end_besides(draft: &mut Draft<'_>, iteration: RevisionId, facts: &Facts<'_>) 
 
 fn is_done(task: &Task, iteration: RevisionId) -> bool {
     task.plan.revision == iteration && task.status.state == TaskState::Complete
+}
+
+/// Whether a task of the slot is still to work, or has not stopped yet.
+fn is_busy(scope: &Scope<'_>, facts: &Facts<'_>, now: Timestamp) -> bool {
+    let works = facts
+        .all
+        .iter()
+        .any(|task| task.plan.desired.wants_to_run() && !task.status.state.is_terminal());
+    works || stops_until(scope, facts).is_some_and(|until| until > now)
 }
 
 /// Until when a task that was told to stop counts as not gone.
