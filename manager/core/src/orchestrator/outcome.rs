@@ -71,7 +71,9 @@ fn judge_one(
 ) -> Verdict {
     let failed = |why: Reason| Verdict::Failed(service.name.clone(), why);
     if let Some(rollout) = &service.rollout {
-        let of_this = in_trouble_since(rollout).is_some_and(|since| since >= revision.created_at);
+        // Trouble of the very moment at which a way back begins is its cause.
+        let from = revision.created_at + u64::from(revision.restores.is_some());
+        let of_this = in_trouble_since(rollout).is_some_and(|since| since >= from);
         if let Some(why @ Reason::TooManyFailures { .. }) = rollout.reason.as_ref().filter(|_| of_this) {
             return failed(why.clone());
         }
@@ -93,7 +95,7 @@ fn judge_one(
     if !service.waits_for.is_empty() {
         return good_or_going(found.waits_in_vain());
     }
-    if is_as_asked(&scope, Condition::Completed) {
+    if is_as_asked(&scope, Condition::Completed) || is_partly_done(&scope, now) {
         return Verdict::Converged;
     }
     if let Some(last) = given_up(&scope).filter(|last| last.status.state != TaskState::Complete) {
@@ -116,6 +118,22 @@ fn judge_one(
         return failed(why);
     }
     good_or_going(found.is_all_that_lacks())
+}
+
+/// Whether some slots ended well and get no other task, and the rest has run for as long as updates are watched.
+fn is_partly_done(scope: &Scope<'_>, now: Timestamp) -> bool {
+    let settings = &scope.service.settings;
+    let fits = |task: &Task| {
+        let slot = scope.state.slot(task.plan.service, task.plan.slot);
+        let is_over = slot.is_some_and(|slot| restart::is_spent(&settings.restart, slot));
+        let watched = task
+            .status
+            .running_since
+            .is_some_and(|since| since + settings.update.monitor_ms <= now);
+        (is_over && is_so(scope, task, Condition::Completed))
+            || (watched && is_so(scope, task, Condition::Healthy))
+    };
+    given_up(scope).is_some_and(|last| last.status.state == TaskState::Complete) && fill_slots(scope, fits)
 }
 
 const fn good_or_going(good: bool) -> Verdict {
