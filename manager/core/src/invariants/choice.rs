@@ -160,10 +160,15 @@ fn is_outdated(state: &State, service: &Service, task: &Task) -> bool {
             .task(id)
             .is_none_or(|before| before.status.running_since.is_some())
     };
+    let asks = |id| {
+        let template = &state.revision(id)?.template;
+        Some((&template.resources, &template.generic, &template.placement))
+    };
+    let has_a_place = task.plan.node.is_some() && asks(task.plan.revision) == asks(service.revision);
     let comes_back = task
         .plan
         .replaces()
-        .is_some_and(|(before, why)| *why != Reason::Updated || (task.plan.node.is_none() && ran(before)));
+        .is_some_and(|(before, why)| *why != Reason::Updated || (!has_a_place && ran(before)));
     let waits = outdated && open && alone && !comes_back;
     waits && is_well(state, task) && !failed_in_it(state, service, task.plan.slot)
 }

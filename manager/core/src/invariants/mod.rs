@@ -35,6 +35,10 @@ mod watched;
 
 use std::fmt;
 
+use shoal_proto::object::Actor;
+use shoal_proto::service::Service;
+use shoal_proto::stack::OutcomeState;
+
 pub use container::check_containers;
 pub use guard::check_guards;
 pub use untouched::check_untouched;
@@ -203,20 +207,15 @@ fn changed_slots<'a>(
 }
 
 /// Services that an entry changed, as they were and as they are.
-fn changed_services<'a>(
-    transition: &Transition<'a>,
-) -> impl Iterator<
-    Item = (
-        &'a shoal_proto::service::Service,
-        &'a shoal_proto::service::Service,
-    ),
-> {
-    use crate::state::Object::Service;
+fn changed_services<'a>(transition: &Transition<'a>) -> impl Iterator<Item = (&'a Service, &'a Service)> {
+    use crate::state::Object;
     transition
         .events
         .iter()
         .filter_map(|event| match (event.before(), event.after()) {
-            (Some(Service(before)), Some(Service(after))) => Some((before.as_ref(), after.as_ref())),
+            (Some(Object::Service(before)), Some(Object::Service(after))) => {
+                Some((before.as_ref(), after.as_ref()))
+            }
             _ => None,
         })
 }
@@ -228,4 +227,17 @@ fn newly_placed<'a>(transition: &Transition<'a>) -> impl Iterator<Item = &'a sho
             after.plan.node.is_some() && before.is_none_or(|task| task.plan.node.is_none())
         })
         .map(|(_, after)| after)
+}
+
+/// Whether the leader changed a service by that service's own rules. A stack that goes back as a whole does so by its own
+/// policy, with all that its failed deployment changed.
+fn is_by_leader(transition: &Transition<'_>, service: &Service) -> bool {
+    let turns_back = |state: &State| {
+        let newest = service
+            .stack
+            .and_then(|stack| state.stack(stack)?.revisions.last()?.outcome.as_ref());
+        newest.is_some_and(|outcome| outcome.state == OutcomeState::TurnsBack)
+    };
+    let with_its_stack = turns_back(transition.before) && !turns_back(transition.after);
+    service.meta.cause.actor == Actor::Leader && !with_its_stack
 }

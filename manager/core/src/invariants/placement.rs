@@ -7,7 +7,6 @@ use shoal_proto::service::{Platform, TaskTemplate};
 use shoal_proto::task::Task;
 
 use super::{Transition, newly_placed};
-use crate::state::State;
 use shoal_proto::constraint::{parse, plain_arch};
 
 pub(super) fn check_suitable(transition: &Transition<'_>, found: &mut Vec<String>) {
@@ -23,7 +22,7 @@ pub(super) fn check_suitable(transition: &Transition<'_>, found: &mut Vec<String
         };
         check_node(task, template, node, found);
         let limit = template.placement.max_replicas_per_node;
-        let copies = copies(transition.after, task, node.id);
+        let copies = copies(transition, task, node.id);
         if limit > 0 && copies > limit {
             found.push(format!(
                 "task {} is copy {copies} of at most {limit} on node {}",
@@ -59,10 +58,20 @@ pub(super) fn runs(platform: &Platform, node: &Node) -> bool {
         && (platform.arch.is_empty() || plain_arch(&platform.arch) == plain_arch(&description.arch))
 }
 
-/// Tasks of the same service on the node that should run, without those whose place another one inherits.
-fn copies(state: &State, task: &Task, node: NodeId) -> u64 {
+/// Tasks of the same service on the node that should run, without those whose place another one inherits. One of a
+/// newer revision that came in the same entry was placed later, and answers to its own limit.
+fn copies(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64 {
+    let state = transition.after;
+    let came_later = |other: &Task| {
+        other.plan.revision > task.plan.revision
+            && transition
+                .before
+                .task(other.id)
+                .is_none_or(|before| before.plan.node.is_none())
+    };
     let wanted = |other: &&std::sync::Arc<Task>| {
         other.plan.node == Some(node)
+            && !came_later(other)
             && other.plan.desired.wants_to_run()
             && !other.status.state.is_terminal()
     };

@@ -2,15 +2,14 @@
 //! it came from where there is none, and never turns a rollback.
 
 use shoal_proto::network::ingress_network;
-use shoal_proto::object::Actor;
 use shoal_proto::service::{NetworkTarget, Service, TaskTemplate};
 use shoal_proto::update::{Direction, FailureAction, Rollout, RolloutState};
 
-use super::{Transition, changed_services};
+use super::{Transition, changed_services, is_by_leader};
 
 pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     for (before, after) in changed_services(transition) {
-        if after.meta.cause.actor != Actor::Leader {
+        if !is_by_leader(transition, after) {
             continue;
         }
         let (Some(old), Some(new)) = (&before.rollout, &after.rollout) else {

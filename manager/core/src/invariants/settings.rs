@@ -1,13 +1,10 @@
 //! The leader never changes what an operator asked for: settings have the operators as their only writers.
 
-use shoal_proto::object::Actor;
-
-use super::{Transition, changed_services};
+use super::{Transition, changed_services, is_by_leader};
 
 pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     for (before, after) in changed_services(transition) {
-        let by_leader = after.meta.cause.actor == Actor::Leader;
-        if by_leader && before.settings != after.settings {
+        if is_by_leader(transition, after) && before.settings != after.settings {
             found.push(format!("the leader changed the settings of service {}", after.id));
         }
     }
