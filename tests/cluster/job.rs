@@ -79,6 +79,8 @@ fn the_job_runs_through_its_days() -> Result<()> {
     versions(&cluster, "shoal/web:2", 6)?;
     a_worker_is_lost_and_comes_back(&cluster)?;
     a_worker_is_drained(&cluster)?;
+    it_gets_its_share_again_when_asked(&cluster)?;
+    a_job_runs_once_on_every_worker(&cluster)?;
     cluster.ok("stack rm job")?;
     for service in ["job_web", "job_db", "job_nginx"] {
         cluster.wait_running(service, 0, SOON)?;
@@ -220,4 +222,31 @@ fn a_worker_is_drained(cluster: &Cluster) -> Result<()> {
             Err(format!("{running:#?}"))
         }
     })
+}
+
+fn it_gets_its_share_again_when_asked(cluster: &Cluster) -> Result<()> {
+    cluster.ok("node update --availability active h5")?;
+    let on_h5 = || {
+        cluster
+            .running("job_web")
+            .map(|all| all.iter().filter(|one| one.host == 5).count())
+    };
+    let plan = cluster.ok("rebalance --dry-run")?;
+    assert!(
+        plan.contains("job_web.") && plan.contains("h5") && on_h5()? == 0,
+        "{plan}"
+    );
+    cluster.bed.host(1).exec_within(SOON, "shoal rebalance")?.ok()?;
+    assert_eq!(on_h5()?, 2);
+    Ok(())
+}
+
+fn a_job_runs_once_on_every_worker(cluster: &Cluster) -> Result<()> {
+    let create = "shoal service create --name sweep --mode global-job --constraint node.role==worker --no-resolve-image \
+                  --entrypoint true shoal/idle:1";
+    cluster.bed.host(1).exec_within(SOON, create)?.ok()?;
+    let done = "docker ps -aq --filter exited=0 --filter label=com.docker.swarm.service.name=sweep | wc -l";
+    let counts: Result<Vec<_>> = cluster.bed.hosts().iter().map(|host| host.sh(done)).collect();
+    assert_eq!(counts?, ["0", "0", "0", "1", "1", "1"]);
+    Ok(())
 }
