@@ -21,6 +21,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::ailments::SLOW_FACTOR;
 use crate::link::{Down, Greeting, Up};
+use crate::secrets::Files;
 use crate::services::IMAGES;
 use crate::tally::Met;
 use crate::world::{Event, World};
@@ -60,6 +61,7 @@ pub(crate) struct Agent {
     /// What it says of its host.
     pub(crate) description: NodeDescription,
     pub(crate) engine: FakeCore,
+    pub(crate) files: Files,
     pub(crate) boot: u64,
     /// Whether the host has power.
     pub(crate) powered: bool,
@@ -114,6 +116,7 @@ impl Agent {
             hostname: hostname.to_owned(),
             description: described(hostname),
             engine: FakeCore::new(&IMAGES),
+            files: Files::new(),
             boot: 1,
             powered: true,
             up: true,
@@ -364,6 +367,9 @@ impl World {
         };
         one.reporter.note_engine(word);
         self.send_reports(agent);
+        if voice {
+            self.sweep_secrets(agent);
+        }
         if happened {
             self.check_containers(agent);
         }
@@ -442,6 +448,11 @@ impl World {
     }
 
     fn perform(&mut self, agent: usize, action: &Action) -> Outcome {
+        if let Action::Prepare(task) = action
+            && let Err(later) = self.fetch_secrets(agent, *task)
+        {
+            return later;
+        }
         self.spoil(agent, action);
         let one = &mut self.agents[agent];
         let assigned = one.local.assignments.tasks.get(&action.task());

@@ -13,7 +13,9 @@ use shoal_proto::object::{Cause, Meta};
 
 use crate::agents::Agent;
 use crate::managers::{Entry, Origin};
-use crate::size::{FAULTS_MS, MANAGERS, NODES, OPERATOR_MS, REST_MS, SETTLE_MS, ZONES};
+use crate::size::{
+    FAULTS_MS, MANAGERS, NODES, OPERATOR_MS, RELEASE_MS, REST_MS, SETTLE_MS, STACK_PERCENT, ZONES,
+};
 use crate::tally::Tally;
 use crate::trace::Story;
 use crate::world::{Event, Faults, World};
@@ -36,6 +38,13 @@ pub(crate) fn run(seed: u64, story: Story) -> Ran {
     world.found(NODES);
     world.after(1_000, Event::Restock);
     world.after(OPERATOR_MS.1, Event::Operator);
+    if world.chance(STACK_PERCENT) {
+        world.after(RELEASE_MS.0, Event::Release);
+        world.follow_stacks();
+    }
+    world.begin_watching();
+    world.create_secret();
+    world.look_for_secrets();
     world.deal_faults();
     world.run_for(FAULTS_MS);
     world.heal();
@@ -127,6 +136,7 @@ impl World {
         self.check_settled();
         self.check_waiting();
         self.check_told();
+        self.check_stacks_settled();
         if !rests(self) {
             self.fail(&format!("the cluster does not come to rest\n{}", self.picture()));
         }

@@ -28,7 +28,7 @@ impl World {
     }
 
     /// Uploads the bytes, and names them in the next proposal: the log keeps their order.
-    fn create_secret(&mut self) {
+    pub(crate) fn create_secret(&mut self) {
         if self.front().secrets().count() >= KINDS_MAX {
             return;
         }
@@ -87,7 +87,6 @@ impl World {
         self.propose_call("network create", group);
     }
 
-    /// Refused by the state while anything that lives names it.
     fn remove_content(&mut self) {
         let secrets = self.front().secrets().map(|secret| ObjectKey::Secret(secret.id));
         let networks = self
@@ -97,9 +96,13 @@ impl World {
             .map(|network| ObjectKey::Network(network.id));
         let all: Vec<ObjectKey> = secrets.chain(networks).collect();
         let refs: Vec<&ObjectKey> = all.iter().collect();
-        let Some(key) = self.pick(&refs) else {
-            return;
-        };
+        if let Some(key) = self.pick(&refs) {
+            self.remove_unused(key);
+        }
+    }
+
+    /// Refused by the state while anything that lives names it.
+    pub(crate) fn remove_unused(&mut self, key: &ObjectKey) {
         let Some(object): Option<Object> = self.leader_state().and_then(|state| state.object(key)) else {
             return;
         };
@@ -114,7 +117,7 @@ impl World {
         let networks: Vec<String> = self
             .front()
             .networks()
-            .filter(|network| network.id != ingress_network())
+            .filter(|network| network.id != ingress_network() && network.stack.is_none())
             .map(|network| network.spec.name.clone())
             .collect();
         let names: Vec<&str> = secrets.iter().map(String::as_str).collect();
@@ -136,12 +139,16 @@ impl World {
         }
         let names: Vec<&str> = networks.iter().map(String::as_str).collect();
         if let (true, Some(name)) = (self.chance(40), self.pick(&names)) {
-            let network = NetworkTarget::Named(name.to_owned());
-            template.networks.push(NetworkUse {
-                network,
-                aliases: Vec::new(),
-                driver_options: Default::default(),
-            });
+            template.networks.push(on_network(name));
         }
+    }
+}
+
+/// What a template says to be on a network.
+pub(crate) fn on_network(name: &str) -> NetworkUse {
+    NetworkUse {
+        network: NetworkTarget::Named(name.to_owned()),
+        aliases: Vec::new(),
+        driver_options: Default::default(),
     }
 }

@@ -140,6 +140,7 @@ impl World {
         let one = &mut self.agents[agent];
         one.powered = false;
         one.boot += 1;
+        one.files.clear();
         one.engine.reboot();
         let back = self.between(1_000, 30_000);
         self.after(back, Event::PowerOn(agent));

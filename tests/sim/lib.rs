@@ -17,12 +17,15 @@ mod oracle;
 mod queue;
 mod room;
 mod runs;
+mod secrets;
 mod services;
 mod size;
+mod stacks;
 mod tally;
 mod trace;
 mod traffic;
 mod truth;
+mod watchers;
 mod world;
 
 pub use chaos::Ran;

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use shoal_core::invariants::{self, Transition};
+use shoal_core::state::watch::Ring;
 use shoal_core::state::{Applied, Event as Changed, Group, Object, Proposal, State};
 use shoal_proto::cluster::{Cluster, Recovery};
 use shoal_proto::digest::Digest;
@@ -13,6 +14,7 @@ use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
 use crate::link::Greeting;
+use crate::size::WATCH_EVENTS;
 use crate::tally::Met;
 use crate::world::{Event, World};
 
@@ -69,18 +71,26 @@ pub(crate) struct Foreseen {
 pub(crate) struct Log {
     /// Index of the last entry that everybody has, or will read in a snapshot.
     forgotten: u64,
-    /// Those after it, each with the trail it led to.
-    entries: VecDeque<(Arc<Proposal>, Digest)>,
+    /// Those after it.
+    entries: VecDeque<Written>,
     /// The state after the last entry.
     pub(crate) front: State,
     /// The state of which managers made their last snapshot.
     saved: State,
 }
 
+/// An entry of the log, and what it led to.
+struct Written {
+    proposal: Arc<Proposal>,
+    trail: Digest,
+    events: Vec<Changed>,
+}
+
 /// One manager.
 #[derive(Debug)]
 pub(crate) struct Manager {
     pub(crate) state: State,
+    pub(crate) ring: Ring,
     pub(crate) up: bool,
     /// How far its clock is ahead of the slowest.
     pub(crate) ahead_ms: u64,
@@ -92,6 +102,7 @@ impl Default for Manager {
     fn default() -> Self {
         Self {
             state: State::default(),
+            ring: Ring::new(0, WATCH_EVENTS),
             up: true,
             ahead_ms: 0,
             saved: State::default(),
@@ -115,15 +126,19 @@ impl Log {
             }
             None => self.front.apply(index, &proposal),
         };
-        self.entries.push_back((proposal, self.front.trail()));
+        self.entries.push_back(Written {
+            proposal,
+            trail: self.front.trail(),
+            events: applied.events.clone(),
+        });
         if index.is_multiple_of(SNAPSHOT_ENTRIES) {
             self.saved = self.front.clone();
         }
         applied
     }
 
-    /// The entry that follows an index, and the trail it led to.
-    fn after(&self, index: u64) -> &(Arc<Proposal>, Digest) {
+    /// The entry that follows an index.
+    fn after(&self, index: u64) -> &Written {
         let at = usize::try_from(index - self.forgotten).expect("an index fits");
         &self.entries[at]
     }
@@ -182,6 +197,7 @@ impl World {
         self.check_entry(&before, &proposal, &applied);
         self.count_changes(&applied);
         self.check_truth(&applied);
+        self.check_stacks(&proposal, &applied);
         self.regret_drains(&applied);
         self.tally.entry(&applied);
         if matches!(origin, Origin::Reports) && applied.events.is_empty() {
@@ -238,7 +254,13 @@ impl World {
         if upto % of < twice && self.reader() == Some(manager) {
             self.replay(manager, upto);
         } else {
-            self.managers[manager].state = self.log.front.clone();
+            let follower = &mut self.managers[manager];
+            for index in follower.state.index()..self.log.last() {
+                follower
+                    .ring
+                    .push(index + 1, self.log.after(index).events.clone());
+            }
+            follower.state = self.log.front.clone();
         }
     }
 
@@ -253,8 +275,10 @@ impl World {
         let follower = &mut self.managers[manager];
         while follower.state.index() < upto {
             let index = follower.state.index() + 1;
-            let (proposal, trail) = self.log.after(index - 1);
-            follower.state.apply(index, proposal);
+            let Written { proposal, trail, .. } = self.log.after(index - 1);
+            follower
+                .ring
+                .push(index, follower.state.apply(index, proposal).events);
             if follower.state.trail() != *trail {
                 self.fail(&format!(
                     "manager {manager} holds another state than the others at index {index}"
@@ -286,6 +310,7 @@ impl World {
         self.log.forgotten = saved.index();
         for manager in &mut self.managers {
             (manager.state, manager.saved) = (saved.clone(), saved.clone());
+            manager.ring = Ring::new(saved.index(), WATCH_EVENTS);
         }
         let mut cluster = Cluster::clone(saved.cluster().expect("a cluster"));
         let (since, until) = (saved.newest_time(), self.clock());
@@ -311,6 +336,7 @@ impl World {
         let follower = &mut self.managers[manager];
         let snapshot = follower.saved.to_snapshot().expect("a state can be written");
         follower.state = State::from_snapshot(&snapshot).expect("a snapshot can be read");
+        follower.ring = Ring::new(follower.state.index(), WATCH_EVENTS);
         follower.up = true;
         self.replay(manager, self.log.last());
         if self.managers[manager].state != self.log.front {

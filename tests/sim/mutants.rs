@@ -15,7 +15,7 @@ pub(crate) struct Mutant {
 }
 
 /// All of them. Their places are their numbers.
-pub(crate) static MUTANTS: [Mutant; 10] = [
+pub(crate) static MUTANTS: [Mutant; 14] = [
     Mutant {
         name: "a guard is not checked",
         file: "manager/core/src/state/apply.rs",
@@ -53,24 +53,16 @@ pub(crate) static MUTANTS: [Mutant; 10] = [
         })",
     },
     Mutant {
-        name: "the place of a task that ended is not free",
+        name: "a place that was inherited is not freed",
         file: "manager/core/src/scheduler/node_view.rs",
         from: "!task.status.state.is_terminal()",
-        to: "true",
+        to: "!task.status.state.is_terminal() || task.plan.inherits.is_some()",
     },
     Mutant {
         name: "what a set does not list is removed",
-        file: "tests/sim/agents.rs",
-        from: "one.local.assignments.apply(*update)",
-        to: "{
-            let mut update = *update;
-            let listed: BTreeSet<TaskId> = update.tasks.iter().map(|task| task.task).collect();
-            let known = one.local.assignments.tasks.keys().copied();
-            if extent == Extent::Complete {
-                update.removed.extend(known.filter(|task| !listed.contains(task)));
-            }
-            one.local.assignments.apply(update)
-        }",
+        file: "agent/src/assignments.rs",
+        from: "self.tasks.clear()",
+        to: "self.removed.extend(std::mem::take(&mut self.tasks).into_keys())",
     },
     Mutant {
         name: "a replacement that is only ready is taken to run",
@@ -89,5 +81,29 @@ pub(crate) static MUTANTS: [Mutant; 10] = [
         file: "manager/core/src/orchestrator/update/failure.rs",
         from: "[scope.service.good_revision, Some(rollout.from)]",
         to: "[Some(rollout.from), scope.service.good_revision]",
+    },
+    Mutant {
+        name: "a stack that fails goes back to its last revision, good or not",
+        file: "manager/core/src/stack/outcome.rs",
+        from: "revision.outcome.as_ref().is_none_or(good)",
+        to: "true",
+    },
+    Mutant {
+        name: "a watcher is not told that events were forgotten",
+        file: "manager/core/src/state/watch.rs",
+        from: "(self.forgotten..=self.newest).contains(&index)",
+        to: "true",
+    },
+    Mutant {
+        name: "a task that has ended still opens its secrets",
+        file: "manager/core/src/dispatcher/content.rs",
+        from: "!task.status.state.is_terminal() && task.plan.desired.wants_to_run()",
+        to: "true",
+    },
+    Mutant {
+        name: "the secrets of a task that has ended stay on its host",
+        file: "agent/src/reconcile.rs",
+        from: "!record.status.state.is_terminal() || record.job.is_some()",
+        to: "true",
     },
 ];

@@ -12,7 +12,7 @@ use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::node::{Availability, Node};
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Mode, Service, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{Mode, Service, ServiceSpec};
 use shoal_proto::update::{FailureAction, PauseAfter, RolloutState, Steering, UpdatePolicy};
 
 use crate::managers::Origin;
@@ -380,11 +380,5 @@ impl World {
 }
 
 fn spec_of(state: &State, id: ServiceId) -> Option<ServiceSpec> {
-    let service: &Service = state.service(id)?;
-    let template = TaskTemplate::clone(&state.revision(service.revision)?.template);
-    Some(ServiceSpec {
-        name: service.name.clone(),
-        settings: service.settings.clone(),
-        template,
-    })
+    state.spec_of(state.service(id)?)
 }

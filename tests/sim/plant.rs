@@ -1,6 +1,6 @@
 //! Makes the mistakes of the table, each by itself, and looks whether they are found: all of them are planted into a
-//! copy of the core and the simulation, which is built once, and a variable says which one is made. Nothing outside the
-//! copy changes.
+//! copy of the core, the agent and the simulation, which is built once, and a variable says which one is made. Nothing
+//! outside the copy changes.
 
 use std::fs;
 use std::io;
@@ -10,7 +10,7 @@ use std::process::Command;
 use crate::mutants::MUTANTS;
 
 /// What is copied. The other packages are used from where they are.
-const COPIED: [&str; 2] = ["manager/core", "tests/sim"];
+const COPIED: [&str; 3] = ["manager/core", "agent", "tests/sim"];
 
 /// Where the copy lies.
 const COPY: &str = "target/mutants";
@@ -18,7 +18,7 @@ const COPY: &str = "target/mutants";
 /// The variable with the number of a mistake.
 const CHOICE: &str = "SHOAL_MUTANT";
 
-/// In both copied packages: whether a mistake is made in this run.
+/// In each copied package: whether a mistake is made in this run.
 const MODULE: &str = r#"//! Which mistake is made in this run.
 
 use std::sync::LazyLock;
@@ -50,8 +50,6 @@ pub(crate) fn run(seeds: u64) -> io::Result<usize> {
         }
         plant(&root, &copy, Path::new(folder))?;
     }
-    fs::write(copy.join("manager/core/src/mutant.rs"), MODULE)?;
-    fs::write(copy.join("tests/sim/mutant.rs"), MODULE)?;
     fs::write(copy.join("Cargo.toml"), manifest(&root)?)?;
     fs::copy(root.join("Cargo.lock"), copy.join("Cargo.lock"))?;
     if !simulation(&copy, SOUND_SEEDS).status()?.success() {
@@ -125,7 +123,7 @@ fn with_mistakes(path: &Path, mut text: String) -> String {
         text = text.replacen(from, &both, 1);
     }
     if path.ends_with("lib.rs") {
-        text.push_str("\nmod mutant;\n");
+        text.push_str(&format!("\nmod mutant {{\n{MODULE}}}\n"));
     }
     text
 }
@@ -137,8 +135,9 @@ fn manifest(root: &Path) -> io::Result<String> {
     let around = members.and_then(|(head, rest)| Some((head, rest.split_once(']')?.1)));
     let (head, rest) = around.ok_or_else(|| io::Error::other("Cargo.toml names no members"))?;
     let elsewhere = format!("path = \"{}/", root.display());
-    let rest = rest
-        .replace("path = \"", &elsewhere)
-        .replace(&format!("{elsewhere}manager/core\""), "path = \"manager/core\"");
+    let mut rest = rest.replace("path = \"", &elsewhere);
+    for folder in COPIED {
+        rest = rest.replace(&format!("{elsewhere}{folder}\""), &format!("path = \"{folder}\""));
+    }
     Ok(format!("{head}members = {COPIED:?}{rest}"))
 }

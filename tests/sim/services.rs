@@ -41,13 +41,20 @@ static SERVICES: [Kept; 15] = [
     kept("cards", replicated(3), has_a_card),
     kept("even", replicated(6), is_evenly_spread),
     kept("steady", replicated(4), is_mostly_there),
-    kept("later", replicated(2), comes_after_plain),
+    kept("later", replicated(2), |spec| comes_after(spec, "plain")),
     kept("everywhere", Mode::Global, |_| {}),
     kept("somewhere", Mode::Global, shuns_a_zone),
     kept("entry", Mode::Global, is_published),
     kept("batch", job(2, 8), |_| {}),
     kept("burst", job(0, 4), |_| {}),
     kept("sweep", Mode::GlobalJob, |_| {}),
+];
+
+/// Those of the stack. The last is not in every file.
+static STACKED: [Kept; 3] = [
+    kept("shop_db", replicated(1), stops_first),
+    kept("shop_web", replicated(2), |spec| comes_after(spec, "shop_db")),
+    kept("shop_mail", replicated(1), |_| {}),
 ];
 
 const fn kept(name: &'static str, mode: Mode, special: fn(&mut ServiceSpec)) -> Kept {
@@ -107,8 +114,8 @@ fn is_mostly_there(spec: &mut ServiceSpec) {
     spec.template.container.hooks = one_hook();
 }
 
-fn comes_after_plain(spec: &mut ServiceSpec) {
-    let first = Dependency::on("plain", Condition::Healthy);
+fn comes_after(spec: &mut ServiceSpec, other: &str) {
+    let first = Dependency::on(other, Condition::Healthy);
     spec.settings.depends_on.push(first);
 }
 
@@ -169,6 +176,19 @@ impl World {
             .iter()
             .find(|kept| state.service_named(kept.name).is_none());
         missing.map(|kept| self.written(kept))
+    }
+
+    /// The services of the stack, as one of its files has them.
+    pub(crate) fn stack_services(&mut self) -> Vec<ServiceSpec> {
+        let many = STACKED.len() - usize::from(self.chance(50));
+        let written = |kept| {
+            let mut spec = self.written(kept);
+            if self.chance(15) {
+                BAD_IMAGE.clone_into(&mut spec.template.container.image);
+            }
+            spec
+        };
+        STACKED[..many].iter().map(written).collect()
     }
 
     fn written(&mut self, kept: &Kept) -> ServiceSpec {

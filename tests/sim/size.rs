@@ -25,6 +25,15 @@ pub(crate) const STORM_CALLS: usize = 200;
 /// Least and longest time between two things that operators do.
 pub(crate) const OPERATOR_MS: (u64, u64) = (5_000, 45_000);
 
+/// The same between two things that they do to the stack.
+pub(crate) const RELEASE_MS: (u64, u64) = (5_000, 300_000);
+
+/// Of a hundred seeds so many have a stack beside their services: it makes one a third dearer.
+pub(crate) const STACK_PERCENT: u64 = 40;
+
+/// Events that a manager keeps for those who watch: so few that one who was away finds them gone.
+pub(crate) const WATCH_EVENTS: usize = 300;
+
 /// Time in which nothing is written by a cluster at rest.
 pub(crate) const REST_MS: u64 = 60_000;
 

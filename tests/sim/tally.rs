@@ -113,6 +113,20 @@ listed! {
         JobAnew = "job: began anew",
         JobComplete = "job: complete",
         JobFailed = "job: failed",
+        StackConverged = "stack: converged",
+        StackFailed = "stack: failed and stays",
+        StackMended = "stack: mended",
+        StackTurns = "stack: failed and turns back",
+        StackRolledBack = "stack: rolled back as a whole",
+        StackWithoutWayBack = "stack: cannot go back",
+        StackGone = "stack: taken down",
+        SecretFetched = "secret: fetched",
+        SecretAwaited = "secret: waited for",
+        SecretRefused = "secret: refused",
+        SecretSwept = "secret: taken from its host",
+        WatcherGoesOn = "watcher: goes on where it was",
+        WatcherReadsAnew = "watcher: told to read anew",
+        WatcherAhead = "watcher: ahead of its manager",
     }
 }
 

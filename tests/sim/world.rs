@@ -20,6 +20,7 @@ use crate::oracle::Oracle;
 use crate::queue::Queue;
 use crate::tally::Tally;
 use crate::trace::{Story, Trace};
+use crate::watchers::Watcher;
 
 /// When every run begins.
 pub(crate) const EPOCH_MS: u64 = 1_700_000_000_000;
@@ -51,6 +52,14 @@ pub(crate) enum Event {
     Fault(Fault),
     /// An operator does something.
     Operator,
+    /// An operator does something to the stack.
+    Release,
+    /// Whoever leads looks at the stacks.
+    FollowStacks,
+    /// A client asks what is new.
+    Watch(Box<Watcher>),
+    /// Somebody looks where secrets are, and who could have them.
+    LookForSecrets,
     /// Operators look for what is missing.
     Restock,
     /// An operator says something to an update that is under way.
@@ -221,6 +230,10 @@ impl World {
             Event::Agent(agent, life, event) => self.agent_event(agent, life, event),
             Event::Fault(fault) => self.fault(fault),
             Event::Operator => self.operator(),
+            Event::Release => self.release(),
+            Event::FollowStacks => self.follow_stacks(),
+            Event::Watch(watcher) => self.watch(watcher),
+            Event::LookForSecrets => self.look_for_secrets(),
             Event::Restock => self.restock(),
             Event::Steer => self.steer(),
             Event::Published => self.publish(),
