@@ -5,13 +5,14 @@
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
 use shoal_proto::node::NodeState;
+use shoal_proto::object::Actor;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{RestartCondition, Service, Slot};
 use shoal_proto::task::{Fault, Task, TaskState};
 use shoal_proto::time::Timestamp;
 use shoal_proto::update::{Direction, Rollout, RolloutState};
 
-use super::{Transition, changed_services, changed_slots, changed_tasks, is_by_leader};
+use super::{Transition, changed_services, changed_slots, changed_tasks};
 use crate::orchestrator::content::differs_in_placement_alone;
 use crate::state::State;
 
@@ -20,7 +21,7 @@ const LATELY_MS: u64 = 10_000;
 
 pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     for (before, after) in changed_services(transition) {
-        if !is_by_leader(transition, after) {
+        if after.meta.cause.actor != Actor::Leader {
             continue;
         }
         if let (Some(old), Some(new)) = (&before.rollout, &after.rollout)
