@@ -95,16 +95,20 @@ fn judge_one(
     if !service.waits_for.is_empty() {
         return good_or_going(found.waits_in_vain());
     }
-    if is_as_asked(&scope, Condition::Completed) || is_partly_done(&scope, now) {
+    if is_as_asked(&scope, Condition::Completed) {
         return Verdict::Converged;
     }
-    if let Some(last) = given_up(&scope).filter(|last| last.status.state != TaskState::Complete) {
+    let last = given_up(&scope);
+    if let Some(last) = last.filter(|last| last.status.state != TaskState::Complete) {
         // One that was given up before is as the deployment found it.
         return if last.status.since < revision.created_at {
             Verdict::Converged
         } else {
             failed(restart::end_reason(last))
         };
+    }
+    if last.is_some() && is_done_or_watched(&scope, now) {
+        return Verdict::Converged;
     }
     let watched = service
         .good_revision
@@ -120,8 +124,8 @@ fn judge_one(
     good_or_going(found.is_all_that_lacks())
 }
 
-/// Whether some slots ended well and get no other task, and the rest has run for as long as updates are watched.
-fn is_partly_done(scope: &Scope<'_>, now: Timestamp) -> bool {
+/// Whether each slot ended well and gets no other task, or has run for as long as updates are watched.
+fn is_done_or_watched(scope: &Scope<'_>, now: Timestamp) -> bool {
     let settings = &scope.service.settings;
     let fits = |task: &Task| {
         let slot = scope.state.slot(task.plan.service, task.plan.slot);
@@ -133,7 +137,7 @@ fn is_partly_done(scope: &Scope<'_>, now: Timestamp) -> bool {
         (is_over && is_so(scope, task, Condition::Completed))
             || (watched && is_so(scope, task, Condition::Healthy))
     };
-    given_up(scope).is_some_and(|last| last.status.state == TaskState::Complete) && fill_slots(scope, fits)
+    fill_slots(scope, fits)
 }
 
 const fn good_or_going(good: bool) -> Verdict {
