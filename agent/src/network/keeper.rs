@@ -16,7 +16,7 @@ use super::desired::desired;
 use super::difference::difference;
 use super::kernel::{Ended, Kernel, KernelError, Led, Sight, apply_all};
 use super::led::{ended, led_to, open};
-use super::mended::{Mended, keep_in_mind};
+use super::mended::{IneffectiveRepairs, Mended, keep_in_mind};
 use super::model::{Desired, Found, Op};
 use super::ports::Ports;
 use super::view::View;
@@ -83,6 +83,8 @@ pub struct Kept {
     pub problems: Vec<String>,
     /// What others took away lately and was put back, the newest last.
     pub mended: Vec<Mended>,
+    /// Set while a repair keeps repeating without effect. The network may work regardless, so `applied` still advances.
+    pub unsettled: Option<String>,
     /// Ports that are not to be had, by service.
     pub ports: BTreeMap<ServiceId, String>,
     /// Tasks of this node that connections may be led to.
@@ -120,6 +122,7 @@ impl Keeper {
             before: None,
             in_force: None,
             mended: Vec::new(),
+            ineffective: IneffectiveRepairs::default(),
             looked: None,
             due: Due::Nothing,
             retry_ms: pace.retry_ms,
@@ -247,6 +250,7 @@ struct Work {
     /// What it asked for.
     in_force: Option<Desired>,
     mended: Vec<Mended>,
+    ineffective: IneffectiveRepairs,
     looked: Option<Instant>,
     due: Due,
     pace: Pace,
@@ -345,6 +349,7 @@ impl Work {
             sealed_mtu: self.sealed_mtu(),
             bridges: self.bridges(),
             mended: self.mended.clone(),
+            unsettled: self.ineffective.problem(),
             problems,
             ports,
             open,
@@ -355,6 +360,7 @@ impl Work {
     /// Looks, finds the steps and takes them. Answers the steps that were refused.
     async fn carry_out(&mut self, view: Option<&View>) -> Result<Vec<String>, KernelError> {
         let host = view.and_then(View::this).map(|this| this.host);
+        let last_read = self.looked;
         self.look(host).await?;
         let found = self.found.as_mut().expect("it was looked");
         let wanted = view.map_or_else(Desired::default, |view| desired(view, &found.local));
@@ -367,9 +373,12 @@ impl Work {
             return Ok(refused(&failed));
         }
         ops.iter().for_each(|op| found.apply(op));
-        // Where nothing else is asked for than before, whatever had to be done was undone by others.
-        if self.in_force.as_ref() == Some(&wanted) {
-            keep_in_mind(&mut self.mended, &ops);
+        if ops.is_empty() && self.looked != last_read {
+            self.ineffective = IneffectiveRepairs::default();
+        }
+        // Steps are repairs when the desired state has not changed.
+        if !ops.is_empty() && self.in_force.as_ref() == Some(&wanted) {
+            self.verify_repair(host, &wanted, &ops).await?;
         }
         self.in_force = Some(wanted);
         let ended = ended(self.before.as_ref(), view);
@@ -384,11 +393,39 @@ impl Work {
         Ok(Vec::new())
     }
 
+    /// Reads the kernel back after a repair. Another program is blamed only if the repair had an effect.
+    async fn verify_repair(
+        &mut self,
+        host: Option<Ipv4Addr>,
+        wanted: &Desired,
+        ops: &[Op],
+    ) -> Result<(), KernelError> {
+        let found = self.kernel.look(host).await?;
+        if difference(wanted, &found) == ops {
+            // The cached state stays, so that the repair repeats only after the next full read.
+            self.ineffective.record(ops);
+        } else {
+            self.ineffective = IneffectiveRepairs::default();
+            keep_in_mind(&mut self.mended, ops);
+            self.found = Some(found);
+        }
+        Ok(())
+    }
+
+    /// Returns the minimum time between two full reads. It is longer while repairs have no effect.
+    fn pause_ms(&self) -> u64 {
+        match self.ineffective.problem() {
+            Some(_) => self.pace.retry_max_ms,
+            None => self.pace.pause_ms,
+        }
+    }
+
     /// Sees to it that what is known of the kernel is so.
     async fn look(&mut self, host: Option<Ipv4Addr>) -> Result<(), KernelError> {
         let since = self.looked.map(|looked| looked.elapsed());
         let after = |ms| since.is_none_or(|since| since >= Duration::from_millis(ms));
         let due = std::mem::replace(&mut self.due, Due::Nothing);
+        let pause_ms = self.pause_ms();
         if let Some(found) = self.found.as_mut() {
             let devices = (found.open.device, found.sealed.device);
             if due >= Due::Glance {
@@ -399,7 +436,7 @@ impl Work {
             if same && due < Due::Look && !after(self.pace.look_ms) {
                 return Ok(());
             }
-            if same && !after(self.pace.pause_ms) {
+            if same && !after(pause_ms) {
                 self.due = Due::Look;
                 return Ok(());
             }
@@ -451,7 +488,7 @@ impl Work {
         }
         self.retry_ms = self.pace.retry_ms;
         let wait_ms = if self.due == Due::Look {
-            self.pace.pause_ms
+            self.pause_ms()
         } else {
             self.pace.look_ms
         };

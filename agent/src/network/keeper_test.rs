@@ -144,6 +144,29 @@ async fn what_somebody_takes_away_is_back_when_it_is_told() {
 }
 
 #[tokio::test]
+async fn a_repair_that_never_settles_is_reported_as_a_bug_in_shoal() {
+    let mut story = Story::at_pace(5);
+    story.settle(&with_tasks(4)).await;
+    story.kernel.misread(Some(|found| {
+        let sets = found
+            .rulesets
+            .values_mut()
+            .flat_map(|table| table.sets.values_mut());
+        sets.for_each(|(declared_type, _)| declared_type.clear());
+    }));
+    let kept = story.until(|kept| kept.unsettled.is_some()).await;
+    let problem = kept.unsettled.unwrap();
+    assert!(
+        problem.contains("nftables table ip shoal") && problem.contains("bug in Shoal"),
+        "{problem}"
+    );
+    assert_eq!(kept.mended, Vec::new(), "no other program is blamed");
+    story.settle(&with_tasks(2)).await;
+    story.kernel.misread(None);
+    story.until(|kept| kept.unsettled.is_none()).await;
+}
+
+#[tokio::test]
 async fn what_nobody_tells_is_seen_in_time() {
     let mut story = Story::at_pace(50);
     let with = with_tasks(4);

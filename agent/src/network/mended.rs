@@ -43,9 +43,46 @@ impl Mended {
     }
 }
 
+/// Counts consecutive repairs that the kernel accepted but that did not change the state that the agent reads back.
+/// That points to a bug in the agent, such as misparsed `nft` output, and not to another program.
+#[derive(Debug, Default)]
+pub(super) struct IneffectiveRepairs {
+    count: u32,
+    objects: String,
+}
+
+impl IneffectiveRepairs {
+    /// Records a repair whose steps were all needed again right after they were applied.
+    pub(super) fn record(&mut self, steps: &[Op]) {
+        self.count = self.count.saturating_add(1);
+        self.objects = told(steps);
+        if self.objects.is_empty() {
+            "obsolete network state".clone_into(&mut self.objects);
+        }
+        if let Some(problem) = self.problem().filter(|_| self.count == AGAIN) {
+            tracing::error!("{problem}");
+        }
+    }
+
+    /// Returns the message for the operator once repairs have failed to settle several times in a row.
+    pub(super) fn problem(&self) -> Option<String> {
+        (self.count >= AGAIN).then(|| {
+            format!(
+                "the agent's repair of {} never settles. This is a bug in Shoal; report it with the output of \
+                 `nft --version` and `uname -r`",
+                self.objects
+            )
+        })
+    }
+}
+
 /// Keeps in mind what these steps put back, if anything.
 pub(super) fn keep_in_mind(all: &mut Vec<Mended>, steps: &[Op]) {
-    let what = told(steps);
+    record_repair(all, told(steps));
+}
+
+/// Adds a repair of the named objects to the history.
+pub(super) fn record_repair(all: &mut Vec<Mended>, what: String) {
     if what.is_empty() {
         return;
     }

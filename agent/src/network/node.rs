@@ -227,7 +227,10 @@ impl NodeNetwork {
         let firewalls = &self.firewalls.borrow().problems;
         let lacking = self.lacking.problems();
         let all = lacking.iter().chain(kept.ports.values());
-        let all = all.chain(&kept.problems).chain(names.values());
+        let all = all
+            .chain(&kept.problems)
+            .chain(&kept.unsettled)
+            .chain(names.values());
         let probes = self.probes.problem();
         let sealed = &self.sealed.borrow().problem;
         let all = all.chain(firewalls).chain(&probes).chain(sealed);

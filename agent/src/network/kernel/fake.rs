@@ -24,6 +24,7 @@ pub struct FakeKernel {
     watcher: Mutex<Option<mpsc::UnboundedSender<Sight>>>,
     refusals: Mutex<BTreeSet<&'static str>>,
     lacking: Mutex<BTreeSet<Feature>>,
+    misread: Mutex<Option<fn(&mut Found)>>,
 }
 
 impl FakeKernel {
@@ -64,6 +65,11 @@ impl FakeKernel {
         *lock(&self.lacking) = features.iter().copied().collect();
     }
 
+    /// Distorts the result of every full read, as a parser bug would. `None` restores correct reads.
+    pub fn misread(&self, distort: Option<fn(&mut Found)>) {
+        *lock(&self.misread) = distort;
+    }
+
     /// What it holds, to be looked at or changed.
     pub fn found(&self) -> MutexGuard<'_, Found> {
         lock(&self.found)
@@ -78,7 +84,11 @@ fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Kernel for FakeKernel {
     async fn look(&self, _host: Option<Ipv4Addr>) -> Result<Found, KernelError> {
         self.looks.fetch_add(1, Ordering::Relaxed);
-        Ok(self.found().clone())
+        let mut found = self.found().clone();
+        if let Some(distort) = *lock(&self.misread) {
+            distort(&mut found);
+        }
+        Ok(found)
     }
 
     async fn glance(&self, _host: Option<Ipv4Addr>, found: &mut Found) -> Result<(), KernelError> {

@@ -96,18 +96,17 @@ pub(super) async fn lacking(runs: &OwnRuns) -> BTreeSet<Feature> {
 
 /// Our tables, those that are there.
 pub(super) async fn look(runs: &OwnRuns) -> Result<BTreeMap<Family, FoundRuleset>, KernelError> {
-    let out = run(&["-j", "list", "tables"], "", runs).await?;
+    // Not JSON: nft 1.0.6 prints freed memory for the flags of another program's table.
+    let out = run(&["list", "tables"], "", runs).await?;
     if !out.status.success() {
         return Err(refused(&out));
     }
-    let tables = objects(&out.stdout)?;
+    let tables = String::from_utf8_lossy(&out.stdout);
     let mut found = BTreeMap::new();
     for family in Family::ALL {
-        let ours = |object: &Value| {
-            let table = &object["table"];
-            table["name"] == TABLE && table["family"] == family.word()
-        };
-        if !tables.iter().any(ours) {
+        let header = ["table", family.word(), TABLE];
+        let is_managed = |line: &str| line.split_whitespace().take(header.len()).eq(header);
+        if !tables.lines().any(is_managed) {
             continue;
         }
         let out = run(&["-j", "list", "table", family.word(), TABLE], "", runs).await?;
@@ -210,18 +209,26 @@ fn base(chain: &Value) -> Option<String> {
     Some(format!("{kind} {hook} {}", chain["prio"]))
 }
 
+/// Returns the declared type of a set or map in the form of `Kind::text`.
 fn declared(set: &Value) -> String {
-    let parts = |value: &Value| match value {
-        Value::Array(parts) => {
-            let parts: Vec<_> = parts.iter().filter_map(Value::as_str).collect();
-            parts.join(" . ")
-        }
-        other => other.as_str().unwrap_or_default().to_owned(),
+    let value = (!set["map"].is_null()).then(|| data_type(&set["map"]));
+    // Some nft versions print a single flag as a string instead of an array.
+    let ranges = match &set["flags"] {
+        Value::Array(flags) => flags.iter().any(|flag| flag == "interval"),
+        flag => flag == "interval",
     };
-    let value = (!set["map"].is_null()).then(|| parts(&set["map"]));
-    let flags = set["flags"].as_array();
-    let ranges = flags.is_some_and(|flags| flags.iter().any(|flag| flag == "interval"));
-    kind_text(&parts(&set["type"]), value.as_deref(), ranges)
+    kind_text(&data_type(&set["type"]), value.as_deref(), ranges)
+}
+
+/// Returns the name of a key or value type. For a `typeof` declaration, nft 1.0 prints the resulting type and nft 1.1
+/// prints the expression.
+fn data_type(listed: &Value) -> String {
+    match listed {
+        Value::String(name) => name.clone(),
+        Value::Array(parts) => parts.iter().map(data_type).collect::<Vec<_>>().join(" . "),
+        _ if listed["typeof"]["numgen"].is_object() => "integer".to_owned(),
+        other => other.to_string(),
+    }
 }
 
 fn element(element: &Value) -> Result<(String, Option<String>), KernelError> {
@@ -254,5 +261,33 @@ fn part(value: &Value) -> Result<String, KernelError> {
         "goto" => Ok(format!("goto {}", part(&body["target"])?)),
         // Somebody else's doing: it differs from ours in any case.
         _ => Ok(value.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::declared;
+    use crate::network::side::Family;
+    use crate::network::table::{Kind, POOL};
+
+    #[test]
+    fn a_pool_has_the_same_type_in_nft_1_0_and_1_1() {
+        let expression = json!({ "typeof": { "numgen": { "mode": "inc", "mod": 2, "offset": 0 } } });
+        for key in [json!("integer"), expression] {
+            for family in Family::ALL {
+                let map = json!({ "type": key, "map": family.address_type() });
+                assert_eq!(declared(&map), POOL.text(family), "{map}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_single_flag_is_parsed_from_an_array_or_a_string() {
+        for flags in [json!(["interval"]), json!("interval")] {
+            let set = json!({ "type": ["ifname", "ipv4_addr"], "flags": flags });
+            assert_eq!(declared(&set), Kind::ranges("ifname . address").text(Family::V4));
+        }
     }
 }
