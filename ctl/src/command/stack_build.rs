@@ -17,6 +17,11 @@ use crate::exit::{Ends, Exit};
 /// Which image a task was made from when no registry has it: a new one makes new tasks.
 const BUILT_LABEL: &str = "io.shoal.built";
 
+/// Turns off the provenance attestation that buildx adds by default. It contains the build time, and the containerd image
+/// store includes it in the image's id and digest, so an unchanged build would replace all tasks. A variable is used because
+/// the classic builder rejects `--provenance`. `provenance:` and `sbom:` in the Compose file still apply.
+const NO_DEFAULT_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
+
 /// Of an image's id, in the name it is sent under.
 const ID_CHARS: usize = 12;
 /// What a tag may have.
@@ -146,6 +151,9 @@ impl Docker {
     async fn run_build(&self, image: &str, build: &Build) -> anyhow::Result<()> {
         let mut command = self.command(["build", "--tag", image]);
         command.args(&build.options).arg(&build.context);
+        if std::env::var_os(NO_DEFAULT_ATTESTATIONS).is_none() {
+            command.env(NO_DEFAULT_ATTESTATIONS, "1");
+        }
         command.envs(&build.environment);
         // Standard output is for data.
         command.stdout(std::io::stderr());

@@ -42,6 +42,7 @@ const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef012
 fn docker(folder: &Path, build_ends_with: i32) -> Docker {
     let script = format!(
         "#!/bin/sh\necho \"$@\" >> {0}/words\ncase \"$1\" in\n  build) cat >> {0}/dockerfile; echo \"$TOKEN$VERSION$PASSED\" >> {0}/token; \
+         echo \"$BUILDX_NO_DEFAULT_ATTESTATIONS\" > {0}/no-attestations; \
          exit {build_ends_with};;\n  push) echo 'latest: digest: {DIGEST} size: 528';;\n  image) echo sha256:abc linux \
          amd64;;\nesac\n",
         folder.display()
@@ -125,6 +126,16 @@ async fn an_image_that_stays_here_is_known_by_its_id_so_that_a_new_one_makes_new
             .unwrap()
             .contains("push")
     );
+}
+
+#[tokio::test]
+async fn builds_have_no_default_attestation_which_would_change_the_image_id() {
+    let folder = tempfile::tempdir().unwrap();
+    let (builds, mut services) = read(folder.path());
+    let docker = docker(folder.path(), 0);
+    docker.make(&builds, &mut services, Make::Shipped).await.unwrap();
+    let value = fs::read_to_string(folder.path().join("no-attestations")).unwrap();
+    assert_eq!(value, "1\n");
 }
 
 #[tokio::test]
