@@ -1,52 +1,78 @@
-//! This workstation's credentials for registries, as Docker keeps them: its configuration file and its helpers.
+//! Reads this workstation's registry credentials from the docker CLI's configuration.
+//!
+//! The sources are tried in the docker CLI's order: `DOCKER_AUTH_CONFIG`, the registry's entry in `credHelpers` or else
+//! `credsStore`, and then `auths` in `config.json`.
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
+use std::io::{ErrorKind, Write as _};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, anyhow, bail};
 use serde::Deserialize;
-use shoal_proto::registry::registry_of;
+use shoal_proto::registry::{IDENTITY_TOKEN_USER, registry_of};
 
 use crate::client::Credential;
 
-/// What Docker calls its own registry in its configuration.
+/// The key of Docker Hub in the configuration and in credential helpers.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
+/// The output of a credential helper that has no entry for a registry.
+const HELPER_NOT_FOUND: &str = "credentials not found in native keychain";
 
-/// The part of Docker's `config.json` that is about registries.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+/// A user name and a password. An identity token is the password of [`IDENTITY_TOKEN_USER`].
+type Login = (String, String);
+
+/// The registry settings of `config.json`. Each may be absent, `null` or empty.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
 struct DockerConfig {
-    auths: BTreeMap<String, Auth>,
-    creds_store: String,
-    cred_helpers: BTreeMap<String, String>,
+    auths: Option<BTreeMap<String, AuthEntry>>,
+    creds_store: Option<String>,
+    cred_helpers: Option<BTreeMap<String, String>>,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Auth {
-    auth: String,
+#[derive(Deserialize)]
+struct AuthEntry {
+    auth: Option<String>,
+    username: Option<String>,
+    password: Option<String>,
+    identitytoken: Option<String>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct HelperAnswer {
+struct HelperResponse {
     username: String,
     secret: String,
 }
 
-/// The credentials for the registry of an image.
+/// Returns the credentials for the registry of an image.
 ///
 /// # Errors
-/// When there are none, or the helper that keeps them fails.
+/// When there are none, the configuration is invalid, or the credential helper fails.
 pub(crate) fn for_image(image: &str) -> anyhow::Result<Credential> {
+    let host = registry_of(image);
+    let from_env = std::env::var("DOCKER_AUTH_CONFIG").unwrap_or_default();
+    let from_env = parse(&from_env).context("DOCKER_AUTH_CONFIG is invalid")?;
+    let (username, password) = match from_env.stored_login(host)? {
+        Some(login) => login,
+        None => login_from_file(host)?,
+    };
+    Ok(Credential {
+        host: host.to_owned(),
+        username,
+        password,
+    })
+}
+
+fn login_from_file(host: &str) -> anyhow::Result<Login> {
     let path = config_file()?;
-    let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let config: DockerConfig =
-        serde_json::from_str(&text).with_context(|| format!("{} is damaged", path.display()))?;
-    find(&config, registry_of(image), ask_helper)?.ok_or_else(|| {
-        let host = registry_of(image);
+    let text = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        read => read.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    let config = parse(&text).with_context(|| format!("{} is damaged", path.display()))?;
+    config.login(host, run_helper)?.ok_or_else(|| {
         anyhow!(
             "no credentials for {host} in {}: `docker login {host}` or `shoal registry login {host}`",
             path.display()
@@ -70,115 +96,209 @@ fn config_file() -> anyhow::Result<PathBuf> {
         .join("config.json"))
 }
 
-/// Finds credentials; `ask` runs a helper for a key.
-fn find(
-    config: &DockerConfig,
-    host: &str,
-    ask: impl Fn(&str, &str) -> anyhow::Result<(String, String)>,
-) -> anyhow::Result<Option<Credential>> {
-    let key = if host == "docker.io" { DOCKER_HUB_KEY } else { host };
-    let with = |(username, password)| {
-        Some(Credential {
-            host: host.to_owned(),
-            username,
-            password,
-        })
-    };
-    if let Some(helper) = config.cred_helpers.get(key) {
-        return ask(helper, key).map(with);
+fn parse(text: &str) -> serde_json::Result<DockerConfig> {
+    if text.trim().is_empty() {
+        return Ok(DockerConfig::default());
     }
-    let known = config
-        .auths
-        .iter()
-        .find(|(k, _)| *k == key || k.trim_start_matches("https://").trim_end_matches('/') == host);
-    match known {
-        None => Ok(None),
-        Some((known_key, auth)) if auth.auth.is_empty() && !config.creds_store.is_empty() => {
-            ask(&config.creds_store, known_key).map(with)
+    serde_json::from_str(text)
+}
+
+impl DockerConfig {
+    /// Finds the login for a registry. `helper` queries the named credential helper for a key.
+    fn login(
+        &self,
+        host: &str,
+        helper: impl Fn(&str, &str) -> anyhow::Result<Option<Login>>,
+    ) -> anyhow::Result<Option<Login>> {
+        let key = key_of(host);
+        let own = self.cred_helpers.as_ref().and_then(|helpers| helpers.get(key));
+        let Some(name) = non_empty(own.or(self.creds_store.as_ref())) else {
+            return self.stored_login(host);
+        };
+        let mut found = helper(name, key);
+        // A login such as `docker login https://r.example` may be stored under that spelling.
+        if let (Ok(None), Some((spelling, _))) = (&found, self.entry(host))
+            && spelling != key
+        {
+            found = helper(name, spelling);
         }
-        Some((_, auth)) => decode(&auth.auth).map(with),
+        match found {
+            Ok(Some(login)) => Ok(Some(login)),
+            missing => self.stored_login(host)?.map_or(missing, |login| Ok(Some(login))),
+        }
+    }
+
+    /// The registry's entry in `auths`. Keys may have a scheme and a path.
+    fn entry(&self, host: &str) -> Option<(&String, &AuthEntry)> {
+        let auths = self.auths.as_ref()?;
+        let is_for_host = |key: &str| {
+            let address = key.split_once("://").map_or(key, |(_, address)| address);
+            let name = address.split_once('/').map_or(address, |(name, _)| name);
+            name == host || (host == "docker.io" && name == "index.docker.io")
+        };
+        let exact = auths.get_key_value(key_of(host));
+        exact.or_else(|| auths.iter().find(|(key, _)| is_for_host(key)))
+    }
+
+    fn stored_login(&self, host: &str) -> anyhow::Result<Option<Login>> {
+        let Some((_, entry)) = self.entry(host) else {
+            return Ok(None);
+        };
+        if let Some(token) = non_empty(entry.identitytoken.as_ref()) {
+            return Ok(complete(IDENTITY_TOKEN_USER, token));
+        }
+        if let Some(auth) = non_empty(entry.auth.as_ref()) {
+            return decode(auth).with_context(|| format!("the stored credentials for {host} are invalid"));
+        }
+        let fields = entry.username.as_ref().zip(entry.password.as_ref());
+        Ok(fields.and_then(|(username, password)| complete(username, password)))
     }
 }
 
-fn decode(auth: &str) -> anyhow::Result<(String, String)> {
+fn key_of(host: &str) -> &str {
+    if host == "docker.io" { DOCKER_HUB_KEY } else { host }
+}
+
+fn non_empty(text: Option<&String>) -> Option<&str> {
+    text.map(String::as_str).filter(|text| !text.is_empty())
+}
+
+/// Drops a login with an empty part, which the managers would reject.
+fn complete(username: &str, password: &str) -> Option<Login> {
+    (!username.is_empty() && !password.is_empty()).then(|| (username.to_owned(), password.to_owned()))
+}
+
+fn decode(auth: &str) -> anyhow::Result<Option<Login>> {
+    // `base64` wraps long output, and the docker CLI ignores the line breaks.
+    let auth = auth.replace(['\r', '\n'], "");
     let bytes = data_encoding::BASE64
         .decode(auth.as_bytes())
-        .context("the stored credentials are not base64")?;
-    let text = String::from_utf8(bytes).context("the stored credentials are not text")?;
-    let (username, password) = text
-        .split_once(':')
-        .ok_or_else(|| anyhow!("the stored credentials have no colon"))?;
-    Ok((username.to_owned(), password.trim_end_matches('\0').to_owned()))
+        .context("not base64")?;
+    let text = String::from_utf8(bytes).context("not UTF-8")?;
+    let (username, password) = text.split_once(':').context("expected user:password")?;
+    Ok(complete(username, password.trim_end_matches('\0')))
 }
 
-/// Asks a `docker-credential-…` program, which reads the key on standard input.
-fn ask_helper(helper: &str, key: &str) -> anyhow::Result<(String, String)> {
-    let program = format!("docker-credential-{helper}");
+/// Runs `docker-credential-NAME get`, which reads the key from standard input.
+fn run_helper(name: &str, key: &str) -> anyhow::Result<Option<Login>> {
+    let program = format!("docker-credential-{name}");
     let mut child = Command::new(&program)
         .arg("get")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .stderr(Stdio::null())
         .spawn()
         .with_context(|| format!("cannot run {program}"))?;
     if let Some(mut stdin) = child.stdin.take() {
-        stdin
-            .write_all(key.as_bytes())
-            .with_context(|| format!("cannot write to {program}"))?;
+        // A helper may exit without reading its input. Its exit status decides.
+        let _ = stdin.write_all(key.as_bytes());
     }
     let output = child
         .wait_with_output()
-        .with_context(|| format!("{program} did not end"))?;
+        .with_context(|| format!("cannot read the output of {program}"))?;
     if !output.status.success() {
-        bail!("{program} has no credentials for {key}");
+        // Helpers print their errors to standard output.
+        let message = String::from_utf8_lossy(&output.stdout);
+        if message.trim() == HELPER_NOT_FOUND {
+            return Ok(None);
+        }
+        bail!(
+            "{program} failed for {key} ({}): {}",
+            output.status,
+            message.trim()
+        );
     }
-    let answer: HelperAnswer =
-        serde_json::from_slice(&output.stdout).with_context(|| format!("{program} answered no JSON"))?;
-    Ok((answer.username, answer.secret))
+    let response: HelperResponse =
+        serde_json::from_slice(&output.stdout).with_context(|| format!("{program} returned invalid JSON"))?;
+    Ok(complete(&response.username, &response.secret))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{DockerConfig, find};
+    use super::parse;
 
-    fn config(text: &str) -> DockerConfig {
-        serde_json::from_str(text).unwrap()
+    /// Returns `user:password`. The mock helper `empty` has no entries; the others return their name and the key.
+    fn login(config: &str, host: &str) -> Option<String> {
+        let helper = |name: &str, key: &str| match name {
+            "broken" => anyhow::bail!("the helper failed"),
+            "empty" => Ok(None),
+            _ => Ok(Some((name.to_owned(), key.to_owned()))),
+        };
+        let found = parse(config).unwrap().login(host, helper).unwrap();
+        found.map(|(username, password)| format!("{username}:{password}"))
     }
 
     #[test]
-    fn stored_credentials_are_decoded() {
-        let config = config(r#"{"auths": {"https://r.example/": {"auth": "Y2k6aHVudGVyMg=="}}}"#);
-        let found = find(&config, "r.example", |_, _| panic!("no helper is configured"))
-            .unwrap()
-            .unwrap();
-        assert_eq!(
-            (found.username.as_str(), found.password.as_str()),
-            ("ci", "hunter2")
-        );
+    fn keys_may_have_a_scheme_and_a_path() {
+        let config = |key| format!(r#"{{"auths": {{"{key}": {{"auth": "Y2k6aHVudGVyMg=="}}}}}}"#);
+        for key in [
+            "r.example",
+            "https://r.example/",
+            "http://r.example/v2/",
+            "r.example/v1",
+        ] {
+            assert_eq!(login(&config(key), "r.example").unwrap(), "ci:hunter2", "{key}");
+            assert_eq!(login(&config(key), "r.example:5000"), None, "{key}");
+        }
+        for key in ["https://index.docker.io/v1/", "index.docker.io", "docker.io"] {
+            assert_eq!(login(&config(key), "docker.io").unwrap(), "ci:hunter2", "{key}");
+        }
     }
 
     #[test]
-    fn a_helper_is_asked_for_its_own_registry() {
-        let config = config(r#"{"credHelpers": {"r.example": "vault"}}"#);
-        let found = find(&config, "r.example", |helper, key| {
-            Ok((helper.to_owned(), key.to_owned()))
-        })
-        .unwrap()
-        .unwrap();
-        assert_eq!(
-            (found.username.as_str(), found.password.as_str()),
-            ("vault", "r.example")
-        );
+    fn entries_may_hold_fields_or_an_identity_token() {
+        for (entry, expected) in [
+            (
+                r#"{"auth": "", "username": "ci", "password": "pw"}"#,
+                Some("ci:pw"),
+            ),
+            (
+                r#"{"auth": "Y2k6aHVu\ndGVyMg==", "identitytoken": ""}"#,
+                Some("ci:hunter2"),
+            ),
+            (
+                r#"{"auth": "Y2k6", "identitytoken": "made-up"}"#,
+                Some("<token>:made-up"),
+            ),
+            (r#"{"auth": "Y2k6"}"#, None),
+            ("{}", None),
+        ] {
+            let config = format!(r#"{{"auths": {{"r.example": {entry}}}}}"#);
+            assert_eq!(login(&config, "r.example").as_deref(), expected, "{entry}");
+        }
     }
 
     #[test]
-    fn a_registry_nobody_logged_in_to_has_no_credentials() {
-        assert!(
-            find(&config("{}"), "r.example", |_, _| panic!(
-                "no helper is configured"
-            ))
-            .unwrap()
-            .is_none()
-        );
+    fn helpers_take_precedence_and_the_file_is_the_fallback() {
+        let auths = r#""auths": {"r.example": {"username": "file", "password": "pw"}}"#;
+        for (settings, expected) in [
+            (r#""credsStore": "store""#, "store:r.example"),
+            (
+                r#""credsStore": "store", "credHelpers": {"r.example": "own"}"#,
+                "own:r.example",
+            ),
+            (
+                r#""credsStore": "store", "credHelpers": {"r.example": ""}"#,
+                "file:pw",
+            ),
+            (r#""credsStore": "empty""#, "file:pw"),
+            (r#""credsStore": "broken""#, "file:pw"),
+            (r#""credsStore": "", "credHelpers": null"#, "file:pw"),
+        ] {
+            let config = format!("{{{auths}, {settings}}}");
+            assert_eq!(login(&config, "r.example").unwrap(), expected, "{settings}");
+        }
+    }
+
+    #[test]
+    fn a_store_needs_no_entry_in_auths() {
+        let found = login(r#"{"credsStore": "store"}"#, "docker.io");
+        assert_eq!(found.unwrap(), "store:https://index.docker.io/v1/");
+    }
+
+    #[test]
+    fn an_empty_configuration_has_no_credentials() {
+        for config in ["", "{}", r#"{"auths": null}"#, r#"{"credsStore": "empty"}"#] {
+            assert_eq!(login(config, "r.example"), None, "{config}");
+        }
     }
 }

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::object::Meta;
 
+/// The user name that marks the password as an OAuth identity token, as in Docker's credential helper protocol.
+pub const IDENTITY_TOKEN_USER: &str = "<token>";
+
 /// One per registry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registry {
