@@ -2,7 +2,7 @@
 //! anybody, such as the cleaning of the history, are no part of the story.
 
 use serde_json::{Value, json};
-use shoal_proto::node::{Availability, Node, NodeState};
+use shoal_proto::node::{Availability, HOST_SHUTDOWN, Node, NodeState};
 use shoal_proto::object::{Actor, Meta};
 use shoal_proto::service::{Mode, Service};
 use shoal_proto::stack::Stack;
@@ -203,6 +203,11 @@ fn task_story(before: Option<&TaskRow>, row: &TaskRow) -> Vec<Told> {
     story
 }
 
+fn is_shutting_down(node: &Node) -> bool {
+    let reason = node.status.reason.as_ref();
+    reason.is_some_and(|reason| reason.to_string() == HOST_SHUTDOWN)
+}
+
 fn node_story(before: &Node, after: &Node) -> Vec<Told> {
     let mut story = Vec::new();
     let mut add =
@@ -211,6 +216,7 @@ fn node_story(before: &Node, after: &Node) -> Vec<Told> {
     if before.status.state != after.status.state {
         let words = match after.status.state {
             NodeState::Ready => "is ready".to_owned(),
+            NodeState::Down if is_shutting_down(after) => format!("is down: {HOST_SHUTDOWN}"),
             NodeState::Down => "is down: its agent has not been heard".to_owned(),
             NodeState::EngineDown => "is down: its Engine does not answer".to_owned(),
             NodeState::Unknown => "is not known yet".to_owned(),

@@ -126,6 +126,10 @@ pub struct NodeStatus {
     pub description: Option<NodeDescription>,
 }
 
+/// The message with which an agent reports its Engine as unavailable when the host shuts down. The leader then marks the
+/// node down at once. Agents and managers of different releases compare this text, so it must not change.
+pub const HOST_SHUTDOWN: &str = "the host is shutting down";
+
 /// Routes that a node reports: an agent that has more reports the widest.
 pub const ROUTES_MAX: usize = 1_000;
 

@@ -3,7 +3,7 @@
 
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::id::NodeId;
-use shoal_proto::node::{Node, NodeDescription, NodeState, NodeStatus};
+use shoal_proto::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeState, NodeStatus};
 use shoal_proto::reason::Reason;
 use shoal_proto::time::Timestamp;
 
@@ -104,6 +104,13 @@ fn judge_heard(node: &Node, heard: &SeenNode, spec: &ClusterSpec, now: Timestamp
     if heard.epoch != node.status.epoch {
         // Its arrival is on its way through the log; nothing is decided before it is there.
         return stays(node, None);
+    }
+    if heard.shutting_down {
+        return Verdict {
+            state: NodeState::Down,
+            reason: Some(Reason::Other(HOST_SHUTDOWN.to_owned())),
+            look_again: None,
+        };
     }
     let limit_ms = missed_ms(spec, heard.period_ms.unwrap_or(spec.heartbeat_period_ms));
     let deadline = heard.heard_at + limit_ms;

@@ -50,6 +50,22 @@ fn a_node_is_down_after_three_missing_heartbeats_and_ready_with_the_next_one() {
 }
 
 #[test]
+fn a_host_that_shuts_down_is_down_despite_heartbeats_until_its_next_session() {
+    let (mut fixture, node, mut seen) = one_node();
+    let first = session(&mut fixture);
+    seen.session_opened(node, first, 1, fixture.now);
+    seen.host_shutdown(node, first).unwrap();
+    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
+    let reason = fixture.state.node(node).unwrap().status.reason.clone().unwrap();
+    assert_eq!(reason.to_string(), "the host is shutting down");
+    seen.heartbeat(node, first, 0, fixture.now).unwrap();
+    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
+    let second = session(&mut fixture);
+    seen.session_opened(node, second, 1, fixture.now);
+    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Ready);
+}
+
+#[test]
 fn a_closed_session_is_not_a_lost_node() {
     let (mut fixture, node, mut seen) = one_node();
     let session = session(&mut fixture);

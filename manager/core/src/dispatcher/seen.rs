@@ -34,6 +34,8 @@ pub struct SeenNode {
     pub heard_at: Timestamp,
     /// Since when its Engine has not answered.
     pub engine_silent_since: Option<Timestamp>,
+    /// The agent reported in this session that its host is shutting down.
+    pub shutting_down: bool,
     /// Index of the newest assignments it has carried out.
     pub applied_index: u64,
     /// How often it was last told to speak; none: it was not told, and does as the cluster's rules say.
@@ -130,6 +132,7 @@ impl Seen {
             connection,
             heard_at: now,
             engine_silent_since: None,
+            shutting_down: false,
             applied_index,
             period_ms: None,
         };
@@ -186,6 +189,15 @@ impl Seen {
             EngineVoice::Answering => None,
             EngineVoice::Silent => seen.engine_silent_since.or(Some(now)),
         };
+        Ok(())
+    }
+
+    /// Records that a node's host is shutting down. Only a new session clears this.
+    ///
+    /// # Errors
+    /// When the session is not the node's newest.
+    pub fn host_shutdown(&mut self, node: NodeId, session: SessionId) -> Result<(), SeenError> {
+        self.current(node, session)?.shutting_down = true;
         Ok(())
     }
 

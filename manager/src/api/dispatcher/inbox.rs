@@ -6,7 +6,7 @@ use shoal_core::state::State;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::limits::LIST_ENTRIES_MAX;
-use shoal_proto::node::NodeDescription;
+use shoal_proto::node::{HOST_SHUTDOWN, NodeDescription};
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::task::{TaskState, TaskStatus};
 use shoal_proto::wire::{self, Invalid, session_up::Message};
@@ -161,14 +161,16 @@ impl Inbox {
         } else {
             EngineVoice::Silent
         };
-        if !report.answering {
-            tracing::warn!(node = %self.node, "the engine does not answer: {}", report.message);
-        }
-        let fed = self
-            .api
-            .inner
-            .leader
-            .hear(|seen, now| seen.engine(self.node, self.session, voice, now));
+        let leader = &self.api.inner.leader;
+        let fed = if !report.answering && report.message == HOST_SHUTDOWN {
+            tracing::info!(node = %self.node, "{HOST_SHUTDOWN}");
+            leader.hear(|seen, _| seen.host_shutdown(self.node, self.session))
+        } else {
+            if !report.answering {
+                tracing::warn!(node = %self.node, "the engine does not answer: {}", report.message);
+            }
+            leader.hear(|seen, now| seen.engine(self.node, self.session, voice, now))
+        };
         if let Some(Ok(())) = fed {
             self.api.inner.leader.nudge();
         }
