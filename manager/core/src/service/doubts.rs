@@ -28,7 +28,19 @@ pub fn doubts(state: &State, settings: &ServiceSettings, template: &TaskTemplate
         return vec![format!("its tasks wait: {why}")];
     }
     let ports = ports(settings, template, suitable);
-    ports.into_iter().chain(kept_running(settings)).collect()
+    let warnings = [ports, kept_running(settings), cgroup_parent(template)];
+    warnings.into_iter().flatten().collect()
+}
+
+/// Nodes do not report their cgroup driver, so this is a warning and not a placement filter.
+fn cgroup_parent(template: &TaskTemplate) -> Option<String> {
+    let parent = &template.container.engine.cgroup_parent;
+    (!parent.is_empty() && !parent.ends_with(".slice")).then(|| {
+        format!(
+            "cgroup_parent {parent:?} is not a systemd slice, so nodes with the systemd cgroup driver will reject its \
+             tasks; use a name such as apps.slice"
+        )
+    })
 }
 
 /// A port of the node is had by one task of it.
@@ -69,6 +81,17 @@ mod tests {
 
     use super::doubts;
     use crate::fixture::Fixture;
+
+    #[test]
+    fn a_cgroup_parent_that_is_not_a_slice_gets_a_warning() {
+        let warnings = |parent: &str| {
+            let mut template = TaskTemplate::default();
+            template.container.engine.cgroup_parent = parent.to_owned();
+            doubts(&Fixture::new().state, &ServiceSettings::default(), &template)
+        };
+        assert!(warnings("/mine")[0].contains("systemd cgroup driver"));
+        assert!(warnings("mine.slice").is_empty());
+    }
 
     #[test]
     fn what_no_node_can_give_is_said_when_it_is_asked_for() {
