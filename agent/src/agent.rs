@@ -20,6 +20,7 @@ use crate::network::{Kernel, NodeNetwork, wireguard};
 use crate::reconcile::{Local, files_wanted, outcome, reconcile, takes_connections};
 use crate::reporter::EngineWord;
 use crate::secrets::SecretFiles;
+use crate::shutdown::ShutdownProgress;
 use crate::store::{Saved, Store};
 use crate::sweeper::Sweeper;
 use crate::task::World;
@@ -209,6 +210,10 @@ impl Agent {
                 self.leaving = true;
                 self.sweeper.hurry();
             }
+            Word::HostShutdown(phase) => {
+                self.local.shutdown = Some(phase);
+                self.outbox.reporter().note_host_shutdown();
+            }
         }
     }
 
@@ -388,6 +393,7 @@ impl Agent {
                 engine_answers,
                 cleared,
                 network,
+                shutdown: self.local.shutdown.map(|_| ShutdownProgress::of(&self.local)),
             };
             let changed = *progress != next;
             *progress = next;

@@ -277,6 +277,24 @@ async fn everything_goes_when_the_node_is_removed() {
 }
 
 #[tokio::test]
+async fn a_host_shutdown_without_a_manager_stops_all_tasks_and_stores_their_status() {
+    let mut node = Node::new();
+    node.assign(vec![
+        assigned(1, DesiredState::Running),
+        assigned(2, DesiredState::Running),
+    ]);
+    node.until_state(1, TaskState::Running).await;
+    node.until_state(2, TaskState::Running).await;
+    crate::shutdown::stop_tasks(&node.handle, false).await;
+    assert_eq!(node.count("stop"), 2);
+    node.restart().await;
+    node.until_state(1, TaskState::Failed).await;
+    let statuses = node.handle.outbox.reporter().open();
+    let faults: Vec<_> = statuses.iter().map(|(_, status)| status.fault).collect();
+    assert_eq!(faults, [shoal_proto::task::Fault::None; 2]);
+}
+
+#[tokio::test]
 async fn an_increment_removes_by_name() {
     let mut node = Node::new();
     node.assign(vec![

@@ -25,7 +25,7 @@ use tonic::transport::Server;
 use crate::agent::{Agent, AgentHandle, Parts, Word};
 use crate::config::RunArgs;
 use crate::engine::docker::DockerEngine;
-use crate::engine::{Engine, NodeFacts};
+use crate::engine::{Engine, EngineError, NodeFacts, support};
 use crate::identity::{self, IdentityError, Joining};
 use crate::leave::{self, Cleared, FORCED, ORDERLY, Patience};
 use crate::network::ipv6::Ipv6;
@@ -33,6 +33,7 @@ use crate::network::kernel::KernelError;
 use crate::network::kernel::linux::Linux;
 use crate::secrets::{SecretFiles, SecretsError};
 use crate::session::{self, Contents, Ended, Link, Shown};
+use crate::shutdown;
 use crate::store::{Store, StoreError};
 
 /// Changes with every boot.
@@ -56,6 +57,9 @@ pub enum DaemonError {
     /// Secrets have no memory.
     #[error(transparent)]
     Secrets(#[from] SecretsError),
+    /// The Engine is rootless or too old.
+    #[error(transparent)]
+    UnsupportedEngine(#[from] EngineError),
     /// Health and metrics.
     #[error(transparent)]
     Health(#[from] HealthError),
@@ -71,7 +75,9 @@ impl Fatal for DaemonError {
     fn needs_a_person(&self) -> bool {
         matches!(
             self,
-            Self::Identity(IdentityError::Home(HomeError::Folder(_))) | Self::Store(StoreError::Newer { .. })
+            Self::Identity(IdentityError::Home(HomeError::Folder(_)))
+                | Self::Store(StoreError::Newer { .. })
+                | Self::UnsupportedEngine(_)
         )
     }
 }
@@ -113,6 +119,8 @@ impl End {
 /// # Errors
 /// When it cannot go on.
 pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonError> {
+    let engine = DockerEngine::new(&args.engine);
+    support::check(&engine).await?;
     make_dir(&args.host.data_dir)?;
     let data_dir = args.host.data_dir.join("agent");
     make_dir(&data_dir)?;
@@ -136,7 +144,10 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
         orders,
         _lock: lock,
     };
-    daemon.live().await
+    tokio::select! {
+        ended = daemon.live() => ended,
+        error = support::until_unsupported(&engine) => Err(error.into()),
+    }
 }
 
 /// Takes orders through the socket until the program ends.
@@ -275,7 +286,10 @@ impl Daemon {
         let running = self.start(member)?;
         let end = self.follow(&running).await;
         match &end {
-            End::Stopped => running.stop().await,
+            End::Stopped => {
+                running.stop_tasks_at_host_shutdown().await;
+                running.stop().await;
+            }
             End::Left(how, _) => {
                 let patience = if *how == LeaveOrder::Forced {
                     FORCED
@@ -480,6 +494,16 @@ impl Running {
                 &self.handle.progress.borrow(),
                 self.membership.cluster,
             )],
+        }
+    }
+
+    async fn stop_tasks_at_host_shutdown(&self) {
+        if shutdown::host_is_stopping().await {
+            tracing::info!("the host is shutting down; stopping all tasks");
+            let has_session = !self.shown.borrow().manager.is_empty();
+            shutdown::stop_tasks(&self.handle, has_session).await;
+        } else {
+            tracing::info!("stopping; containers keep running");
         }
     }
 

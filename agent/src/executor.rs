@@ -3,6 +3,7 @@
 
 mod files;
 mod images;
+mod memory;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,7 +30,7 @@ use crate::task::{Action, Outcome};
 /// Jobs that talk to the Engine at once; stops are not counted, their grace is the tasks' own.
 const JOBS_MAX: usize = 24;
 /// Docker's own, where a service names none.
-const GRACE_DEFAULT_MS: u64 = 10_000;
+pub(crate) const GRACE_DEFAULT_MS: u64 = 10_000;
 
 /// Where the bytes of secrets and configs come from.
 #[async_trait]
@@ -140,7 +141,8 @@ impl Executor {
             Action::Cancel(_) => self.cancel(task),
             Action::Start(_, container) => {
                 let ports = assigned.map(|assigned| assigned.template.host_ports.clone());
-                self.start(task, container, ports.unwrap_or_default());
+                let memory = assigned.map_or(0, |assigned| assigned.template.resources.limits.memory_bytes);
+                self.start(task, container, ports.unwrap_or_default(), memory);
             }
             Action::PostStart(_, container) => self.post_start(task, container, hooks.post_start),
             Action::Stop(_, container) => {
@@ -298,14 +300,17 @@ impl Executor {
         Ok(())
     }
 
-    fn start(&self, task: TaskId, container: String, ports: Vec<HostPort>) {
+    fn start(&self, task: TaskId, container: String, ports: Vec<HostPort>, memory_limit: u64) {
         let this = self.clone();
         self.spawn(task, async move {
             let place = this.places.acquire().await;
             let started = this.engine.start(&container).await;
             drop(place);
             let started = match started {
-                Err(EngineError::Refused(words)) => Err(this.explain_start(words, &ports).await),
+                Err(EngineError::Refused(words)) => match memory::explain_start(&words, memory_limit) {
+                    Some(message) => Err(EngineError::Refused(message)),
+                    None => Err(this.explain_start(words, &ports).await),
+                },
                 other => other,
             };
             this.conclude(task, container, started).await;

@@ -16,6 +16,7 @@ pub mod reconcile;
 pub mod reporter;
 pub mod secrets;
 pub mod session;
+pub mod shutdown;
 pub mod store;
 pub mod sweeper;
 pub mod task;

@@ -45,7 +45,7 @@ async fn carry_out(cli: Cli) -> anyhow::Result<ExitCode> {
 
 async fn run(args: RunArgs) -> ExitCode {
     log_to_stderr("info");
-    let stop = stopped_by_signal("stopping; containers keep running");
+    let stop = stopped_by_signal("received a stop signal");
     exit_code(Kind::Agent, daemon::run(args, stop).await)
 }
 

@@ -11,7 +11,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::assignments::Assignments;
 use crate::engine::{ContainerState, Observed};
-use crate::task::{Action, Job, Outcome, Predecessor, Record, Wanted, World};
+use crate::task::{Action, Job, Outcome, Predecessor, Record, ShutdownPhase, Wanted, World};
 
 /// How long an ended container that nobody names is left alone.
 pub const LEFTOVER_GRACE_MS: u64 = 60_000;
@@ -31,6 +31,8 @@ pub struct Local {
     pub unreadable: BTreeSet<TaskId>,
     /// Since when an ended container is a leftover.
     pub leftover_since: BTreeMap<String, Timestamp>,
+    /// Set while the host shuts down.
+    pub shutdown: Option<ShutdownPhase>,
 }
 
 /// What is to be done now.
@@ -118,7 +120,7 @@ fn note_assigned(local: &mut Local, world: &World) {
             .or_insert_with(|| Record::resume(*task, &assigned.status, world));
     }
     let left = local.containers.values().map(|seen| seen.task);
-    for task in left.filter(|task| local.assignments.removed.contains(task)) {
+    for task in left.filter(|task| local.shutdown.is_some() || local.assignments.removed.contains(task)) {
         local
             .records
             .entry(task)
@@ -151,11 +153,13 @@ impl<'c> ByTask<'c> {
 fn step_task(local: &mut Local, by_task: &ByTask<'_>, task: TaskId, world: &World, plan: &mut Plan) {
     let assigned = local.assignments.tasks.get(&task);
     let wanted = match assigned {
-        Some(assigned) => Wanted::Assigned(assigned, predecessor(local, by_task, assigned.inherits)),
-        None if local.assignments.removed.contains(&task) => Wanted::Gone,
-        // No word about it: it stays as it is, and the managers are asked.
-        None => return,
+        Some(assigned) => Some(Wanted::Assigned(
+            assigned,
+            predecessor(local, by_task, assigned.inherits),
+        )),
+        None => local.assignments.removed.contains(&task).then_some(Wanted::Gone),
     };
+    let is_stopped = assigned.map_or(wanted.is_some(), |assigned| !assigned.desired.wants_to_run());
     if local.unreadable.contains(&task) {
         return;
     }
@@ -163,7 +167,12 @@ fn step_task(local: &mut Local, by_task: &ByTask<'_>, task: TaskId, world: &Worl
     let Some(record) = local.records.get_mut(&task) else {
         return;
     };
-    let action = record.step(wanted, container, world);
+    let action = match (local.shutdown, wanted) {
+        (Some(phase), _) if !is_stopped => record.step_shutdown(phase, container, world),
+        (_, Some(wanted)) => record.step(wanted, container, world),
+        // An unassigned task stays as it is until the managers decide.
+        (_, None) => return,
+    };
     if let Some(then) = record.not_before.filter(|then| *then > world.now) {
         plan.wake_at = Some(plan.wake_at.map_or(then, |other| other.min(then)));
     }

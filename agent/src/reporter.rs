@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::TaskId;
+use shoal_proto::node::HOST_SHUTDOWN;
 use shoal_proto::task::TaskStatus;
 
 /// Reports one message carries.
@@ -38,6 +39,7 @@ pub struct Reporter {
     unknown_changed: bool,
     engine: Option<EngineWord>,
     engine_changed: bool,
+    shutting_down: bool,
 }
 
 impl Reporter {
@@ -65,8 +67,17 @@ impl Reporter {
 
     /// Takes in whether the Engine answers.
     pub fn note_engine(&mut self, word: EngineWord) {
+        if self.shutting_down {
+            return;
+        }
         self.engine_changed |= self.engine.as_ref() != Some(&word);
         self.engine = Some(word);
+    }
+
+    /// Reports that the host is shutting down. Later changes of the Engine's state do not replace this report.
+    pub fn note_host_shutdown(&mut self) {
+        self.note_engine(EngineWord::Silent(HOST_SHUTDOWN.to_owned()));
+        self.shutting_down = true;
     }
 
     /// The whole account that opens a session; from here on only changes go up.
@@ -139,6 +150,17 @@ mod tests {
         assert_eq!(reporter.take_next(), Some(Report::Engine(EngineWord::Answers)));
         assert_eq!(reporter.take_next(), Some(Report::Unknown(vec![task_id(5)])));
         assert_eq!(reporter.take_next(), None);
+    }
+
+    #[test]
+    fn a_host_shutdown_is_reported_in_every_session_while_the_engine_still_responds() {
+        let mut reporter = Reporter::default();
+        let shutdown = Report::Engine(EngineWord::Silent(super::HOST_SHUTDOWN.to_owned()));
+        reporter.note_host_shutdown();
+        reporter.note_engine(EngineWord::Answers);
+        assert_eq!(reporter.take_next(), Some(shutdown.clone()));
+        reporter.open();
+        assert_eq!(reporter.take_next(), Some(shutdown));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 mod action;
 mod end;
 mod notice;
+mod shutdown;
 
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
@@ -16,6 +17,7 @@ use shoal_proto::time::Timestamp;
 
 pub use self::action::{Action, Job, Outcome};
 use self::end::{End, cut};
+pub use self::shutdown::ShutdownPhase;
 use crate::assignments::Assigned;
 use crate::engine::{ContainerState, EngineError, Observed};
 

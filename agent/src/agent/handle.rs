@@ -9,6 +9,8 @@ use crate::assignments::{SetIndex, Update};
 use crate::network::probe::Probes;
 use crate::network::{Told, wireguard};
 use crate::reporter::Reporter;
+use crate::shutdown::ShutdownProgress;
+use crate::task::ShutdownPhase;
 
 /// Something the managers said.
 #[derive(Debug)]
@@ -23,6 +25,8 @@ pub enum Word {
     Session(u64),
     /// Everything of this cluster is to go from this node.
     RemoveAll,
+    /// The host is shutting down. Sent by the daemon, not by a manager.
+    HostShutdown(ShutdownPhase),
 }
 
 /// What is shared with the session: reports going up, and how far this node is.
@@ -57,6 +61,8 @@ pub struct Progress {
     pub cleared: bool,
     /// What of the network is worth telling.
     pub network: Told,
+    /// Set while the host shuts down.
+    pub shutdown: Option<ShutdownProgress>,
 }
 
 /// Speaks to a running loop. Cheap to clone.

@@ -4,6 +4,7 @@
 //! idle connections, so every call proves that the Engine still accepts; its enums have no fallback, so words that
 //! matter are read as text where the client lets us.
 
+mod auth;
 mod create;
 mod exec;
 mod image;
@@ -49,6 +50,8 @@ pub struct DockerEngine {
     socket: PathBuf,
     client: OnceLock<Docker>,
     api: Mutex<Option<(u32, u32)>>,
+    /// The Engine's default log driver. Cleared with each event subscription, which follows every Engine restart.
+    log_driver: Mutex<Option<String>>,
     /// Held from the look for a network to its making: an Engine takes a second network of the same name.
     making_network: tokio::sync::Mutex<()>,
     /// Shared by whoever starts a container; for itself while two volumes change places.
@@ -64,6 +67,7 @@ impl DockerEngine {
             socket: PathBuf::from(path),
             client: OnceLock::new(),
             api: Mutex::new(None),
+            log_driver: Mutex::new(None),
             making_network: tokio::sync::Mutex::new(()),
             starting: tokio::sync::RwLock::new(()),
         }
@@ -87,6 +91,7 @@ impl DockerEngine {
         let path = self.socket.to_string_lossy();
         let client = Docker::connect_with_unix(&path, CALL_TIMEOUT_S, API_DEFAULT_VERSION);
         let client = client.map_err(|error| self.refine(error))?;
+        let client = client.with_request_modifier(auth::use_base64url);
         Ok(self.client.get_or_init(|| client).clone())
     }
 
@@ -110,6 +115,29 @@ impl DockerEngine {
             ClientError::SocketNotFoundError(path) => EngineError::Silent(format!("no socket at {path}")),
             other => EngineError::Silent(format!("{} at {}", chain(&other), self.socket.display())),
         }
+    }
+
+    /// Whether a request succeeded, for callers that do not need the response body.
+    ///
+    /// bollard rejects some valid bodies, such as a volume whose plugin returns a `Status`. It parses only the bodies of
+    /// successful responses, so a parse error means success.
+    fn succeeded<T>(&self, response: Result<T, ClientError>) -> EngineResult<()> {
+        match response {
+            Ok(_) | Err(ClientError::JsonDataError { .. }) => Ok(()),
+            Err(error) => Err(self.refine(error)),
+        }
+    }
+
+    async fn default_log_driver(&self) -> EngineResult<String> {
+        let cache = || self.log_driver.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = cache().clone();
+        if let Some(driver) = cached {
+            return Ok(driver);
+        }
+        let info = self.client()?.info().await.map_err(|error| self.refine(error))?;
+        let driver = info.logging_driver.unwrap_or_default();
+        *cache() = Some(driver.clone());
+        Ok(driver)
     }
 
     /// The Engine's API version as it was when it was last asked.
@@ -168,6 +196,10 @@ impl Engine for DockerEngine {
         let client = self.client()?;
         let api = self.ask_api().await?;
         let info = client.info().await.map_err(|error| self.refine(error))?;
+        let mut options = info.security_options.iter().flatten();
+        if options.any(|option| option == "name=rootless") {
+            return Err(EngineError::Rootless);
+        }
         Ok(observe::info(info, api))
     }
 
@@ -218,6 +250,9 @@ impl Engine for DockerEngine {
     }
 
     async fn events(&self, cluster: ClusterId) -> EngineResult<BoxStream<'static, EngineEvent>> {
+        // The previous subscription may have ended because the Engine was upgraded or reconfigured.
+        *self.api.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.log_driver.lock().unwrap_or_else(PoisonError::into_inner) = None;
         let mut filters = by_label(cluster);
         filters.insert("type".to_owned(), vec!["container".to_owned()]);
         let options = EventsOptionsBuilder::new().filters(&filters).build();
@@ -229,13 +264,8 @@ impl Engine for DockerEngine {
     }
 
     async fn image_present(&self, reference: &str) -> EngineResult<bool> {
-        match self
-            .client()?
-            .inspect_image(reference)
-            .await
-            .map_err(|error| self.refine(error))
-        {
-            Ok(_) => Ok(true),
+        match self.succeeded(self.client()?.inspect_image(reference).await) {
+            Ok(()) => Ok(true),
             Err(EngineError::Missing(_)) => Ok(false),
             Err(error) => Err(error),
         }
@@ -399,3 +429,7 @@ impl Engine for DockerEngine {
         exec::hang_up(self, execution).await
     }
 }
+
+#[cfg(test)]
+#[path = "docker_test.rs"]
+mod tests;

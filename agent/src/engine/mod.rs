@@ -6,6 +6,7 @@ pub mod docker;
 pub mod exec;
 pub mod fake;
 mod plan;
+pub(crate) mod support;
 pub mod template;
 mod volume;
 
@@ -70,7 +71,8 @@ pub enum EngineError {
     Refused(String),
     /// The Engine is too old for anything.
     #[error(
-        "engine {version} speaks API {has} only: a node needs API {}.{} (Docker 20.10) or newer", API_MIN.0, API_MIN.1
+        "Docker Engine {version} (API {has}) is too old: upgrade to API {}.{} (Docker 20.10) or newer, then restart \
+         shoal-agent", API_MIN.0, API_MIN.1
     )]
     Outdated {
         /// Its own version.
@@ -78,6 +80,11 @@ pub enum EngineError {
         /// Its API version.
         has: String,
     },
+    /// The Engine runs in rootless mode, where the agent cannot reach its networks or share secret files with it.
+    #[error(
+        "the Docker Engine is rootless, which Shoal does not support: run the Engine as root, then restart shoal-agent"
+    )]
+    Rootless,
     /// The Engine is too old for something the task asks for.
     #[error("engine API {has} cannot do {what}: needs API {needs}")]
     TooOld {
@@ -95,6 +102,12 @@ impl EngineError {
     #[must_use]
     pub fn is_silence(&self) -> bool {
         matches!(self, Self::Silent(_))
+    }
+
+    /// Whether the agent cannot work with this Engine at all.
+    #[must_use]
+    pub fn is_unsupported(&self) -> bool {
+        matches!(self, Self::Outdated { .. } | Self::Rootless)
     }
 }
 

@@ -233,7 +233,8 @@ fn an_engine_that_is_too_old_is_named_and_never_counts_as_answering() {
     let listener = UnixListener::bind(&socket).expect("socket");
     std::thread::spawn(move || old_engine(&listener));
     let engine = DockerEngine::new(&socket.to_string_lossy());
-    let expected = "engine 19.03.15 speaks API 1.40 only: a node needs API 1.41 (Docker 20.10) or newer";
+    let expected = "Docker Engine 19.03.15 (API 1.40) is too old: upgrade to API 1.41 (Docker 20.10) or newer, then \
+                    restart shoal-agent";
     let refused = [
         block(engine.info()).map(drop).expect_err("too old"),
         block(engine.instance()).map(drop).expect_err("too old"),

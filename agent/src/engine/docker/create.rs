@@ -8,7 +8,7 @@ use bollard::models::{
     MountImageOptions, MountTmpfsOptions, MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig,
     NetworkingConfig, PortBinding, PortMap, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
-use shoal_proto::container::{ContainerSpec, HealthCheck, Mount, MountKind, Recursion};
+use shoal_proto::container::{ContainerSpec, HealthCheck, LogDriver, Mount, MountKind, Recursion};
 use shoal_proto::network::OPTION_INTERFACE;
 use shoal_proto::service::HostPort;
 
@@ -21,7 +21,11 @@ const NANOS_PER_MS: u64 = 1_000_000;
 /// A security option of `docker run` that the API says otherwise: no path of the kernel is hidden or read-only.
 const ALL_PATHS: &str = "systempaths=unconfined";
 
-pub(super) fn body(plan: &ContainerPlan, api: (u32, u32)) -> EngineResult<ContainerCreateBody> {
+pub(super) fn body(
+    plan: &ContainerPlan,
+    log: &LogDriver,
+    api: (u32, u32),
+) -> EngineResult<ContainerCreateBody> {
     if let Wiring::Bridges(bridges) = &plan.wiring
         && bridges
             .iter()
@@ -46,13 +50,13 @@ pub(super) fn body(plan: &ContainerPlan, api: (u32, u32)) -> EngineResult<Contai
         stop_signal: spec.stop_signal.clone(),
         stop_timeout: spec.stop_grace_ms.map(|ms| signed(ms.div_ceil(1_000))),
         exposed_ports: some_list(&ports),
-        host_config: Some(host_config(plan, api)?),
+        host_config: Some(host_config(plan, log, api)?),
         networking_config: networking(plan, api),
         ..ContainerCreateBody::default()
     })
 }
 
-fn host_config(plan: &ContainerPlan, api: (u32, u32)) -> EngineResult<HostConfig> {
+fn host_config(plan: &ContainerPlan, log: &LogDriver, api: (u32, u32)) -> EngineResult<HostConfig> {
     let spec = &plan.spec;
     let limits = plan.resources.limits;
     let (all_paths, security): (Vec<_>, Vec<_>) = spec
@@ -73,7 +77,7 @@ fn host_config(plan: &ContainerPlan, api: (u32, u32)) -> EngineResult<HostConfig
         device_requests: some_list(&device_requests(plan)),
         init: spec.init,
         ulimits: some_list(&ulimits(spec)),
-        log_config: log_config(plan),
+        log_config: Some(log_config(log)),
         network_mode: Some(network_mode(plan)),
         port_bindings: port_bindings(&plan.host_ports),
         // A task is never restarted in place.
@@ -291,12 +295,12 @@ fn ulimits(spec: &ContainerSpec) -> Vec<ResourcesUlimits> {
     mapped.collect()
 }
 
-fn log_config(plan: &ContainerPlan) -> Option<HostConfigLogConfig> {
-    let log = &plan.log;
-    (!log.name.is_empty()).then(|| HostConfigLogConfig {
+/// An empty name selects the Engine's default driver.
+fn log_config(log: &LogDriver) -> HostConfigLogConfig {
+    HostConfigLogConfig {
         typ: Some(log.name.clone()),
         config: Some(log.options.clone().into_iter().collect()),
-    })
+    }
 }
 
 fn network_mode(plan: &ContainerPlan) -> String {

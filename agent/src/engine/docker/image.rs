@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bollard::auth::DockerCredentials;
 use bollard::models::CreateImageInfo;
 use bollard::query_parameters::{CreateImageOptionsBuilder, ImportImageOptionsBuilder};
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use futures::stream::BoxStream;
 use shoal_proto::service::Platform;
 
 use super::DockerEngine;
+use super::auth::to_engine;
 use crate::engine::{Credentials, EngineError, EngineResult, Resolved};
 
 /// Longest silence in the middle of a pull.
@@ -118,15 +118,6 @@ fn with_tag(reference: &str) -> String {
         return reference.to_owned();
     }
     format!("{reference}:latest")
-}
-
-fn to_engine(credentials: &Credentials) -> DockerCredentials {
-    DockerCredentials {
-        username: Some(credentials.username.clone()),
-        password: Some(credentials.password.clone()),
-        serveraddress: Some(credentials.host.clone()),
-        ..DockerCredentials::default()
-    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,9 @@
 //! Containers and volumes: each call leaves things as asked, however often it is repeated.
 
+use std::fs::Permissions;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::models::VolumeCreateRequest;
@@ -8,7 +12,8 @@ use bollard::query_parameters::{
     StopContainerOptionsBuilder,
 };
 use futures::StreamExt;
-use shoal_proto::container::MountKind;
+use shoal_proto::container::{LogDriver, MountKind};
+use tokio::fs;
 
 use super::{DockerEngine, create, network};
 use crate::engine::{
@@ -23,7 +28,8 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 const TAR_BLOCK: usize = 512;
 
 pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult<String> {
-    let body = create::body(plan, engine.api().await?)?;
+    let log = log_driver(engine, plan).await?;
+    let body = create::body(plan, &log, engine.api().await?)?;
     make_bind_sources(plan).await?;
     let options = CreateContainerOptionsBuilder::new().name(&plan.name).build();
     let made = engine.client()?.create_container(Some(options), body).await;
@@ -39,6 +45,13 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
             made.id
         }
         Err(EngineError::Conflict(words)) => adopt(engine, plan, words).await?,
+        Err(EngineError::Refused(message)) if message.contains("should be a valid slice") => {
+            return Err(EngineError::Refused(format!(
+                "cgroup_parent {:?} is not a systemd slice, and this node's Engine uses the systemd cgroup driver; use \
+                 a name such as apps.slice",
+                plan.spec.engine.cgroup_parent
+            )));
+        }
         Err(error) => return Err(error),
     };
     if let Wiring::Bridges(attachments) = &plan.wiring {
@@ -48,6 +61,17 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
         }
     }
     Ok(id)
+}
+
+/// The container's log driver. A plan without one gets the Engine's default driver, and size limits if that is `json-file`,
+/// which otherwise grows until the disk is full.
+async fn log_driver(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult<LogDriver> {
+    let mut bounded = LogDriver::bounded_default();
+    if !plan.log.name.is_empty() || engine.default_log_driver().await? != bounded.name {
+        return Ok(plan.log.clone());
+    }
+    bounded.options.extend(plan.log.options.clone());
+    Ok(bounded)
 }
 
 /// The name is taken: by our own earlier try whose answer was lost, or by a stranger.
@@ -71,8 +95,27 @@ async fn make_bind_sources(plan: &ContainerPlan) -> EngineResult<()> {
             source, create: true, ..
         } = &mount.kind
         {
-            let made = tokio::fs::create_dir_all(source).await;
+            let made = create_host_path(Path::new(source)).await;
             made.map_err(|error| EngineError::Refused(format!("bind source {source}: {error}")))?;
+        }
+    }
+    Ok(())
+}
+
+/// Creates the missing directories of a path with mode 0755, as Docker does, regardless of the agent's umask. An existing
+/// path may be a file or a socket, and keeps its mode.
+async fn create_host_path(path: &Path) -> io::Result<()> {
+    let mut prefix = PathBuf::new();
+    for component in path.components() {
+        prefix.push(component);
+        match fs::create_dir(&prefix).await {
+            Ok(()) => {
+                // Keeps a setgid bit that the directory inherited from its parent.
+                let setgid = fs::metadata(&prefix).await?.permissions().mode() & 0o2000;
+                fs::set_permissions(&prefix, Permissions::from_mode(setgid | 0o755)).await?;
+            }
+            Err(_) if fs::try_exists(&prefix).await? => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(())
@@ -120,8 +163,7 @@ pub(super) async fn ensure_volume(engine: &DockerEngine, plan: &VolumePlan) -> E
         ..VolumeCreateRequest::default()
     };
     // The Engine answers with the volume that is there, and refuses another driver under the same name.
-    let made = engine.client()?.create_volume(request).await;
-    made.map(|_| ()).map_err(|error| engine.refine(error))
+    engine.succeeded(engine.client()?.create_volume(request).await)
 }
 
 pub(super) async fn read_file(

@@ -135,8 +135,7 @@ impl Carrier {
     async fn new(engine: &DockerEngine, cluster: ClusterId, volume: &str) -> EngineResult<Self> {
         let client = engine.client()?;
         // A container would make it, and an archive of nothing would look like a backup.
-        let there = client.inspect_volume(volume).await;
-        there.map_err(|error| engine.refine(error))?;
+        engine.succeeded(client.inspect_volume(volume).await)?;
         let make = || client.create_container(None::<CreateContainerOptions>, body(cluster, volume));
         let made = match make().await.map_err(|error| engine.refine(error)) {
             Err(EngineError::Missing(_)) => {

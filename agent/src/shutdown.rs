@@ -1,0 +1,155 @@
+//! Graceful stop of all tasks when the host shuts down.
+//!
+//! systemd sends the same SIGTERM for a restart of the agent and for a reboot. Tasks must survive the first and stop for
+//! the second, so the agent queries systemd's state. During a shutdown it then:
+//!
+//! 1. reports the shutdown, and the leader marks the node down;
+//! 2. waits until its network view shows that, and then for requests in flight;
+//! 3. stops all tasks in parallel, each with its own `pre_stop` hooks, stop signal and grace period.
+//!
+//! Every wait has a timeout, and step 2 is skipped without a session. The unit is ordered after the Engine, the network and
+//! the local manager, so systemd stops those only when the agent has exited.
+
+use std::time::Duration;
+
+use sd_notify::NotifyState;
+use shoal_proto::service::DRAIN_MS;
+use shoal_proto::view::EndpointState;
+use tokio::process::Command;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::agent::{AgentHandle, Progress, Word};
+use crate::engine::ContainerState;
+use crate::executor::GRACE_DEFAULT_MS;
+use crate::reconcile::Local;
+use crate::task::ShutdownPhase;
+
+/// Timeout of `systemctl is-system-running`.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the leader may take to mark the node down.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the Engine may be unresponsive before the agent exits without stopping its tasks.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Added to the longest grace period, for connection draining and a slow Engine.
+const STOP_SLACK: Duration = Duration::from_secs(30);
+/// Time for the final task statuses to reach the leader. They are also stored, and sent again after the reboot.
+const REPORT_DELAY: Duration = Duration::from_millis(500);
+/// Interval and length of the extensions of systemd's stop timeout.
+const EXTEND_INTERVAL: Duration = Duration::from_secs(5);
+const EXTEND_USEC: u32 = 30_000_000;
+
+/// The work that remains before the host can shut down.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ShutdownProgress {
+    /// The managers still route connections to a task of this node.
+    routed: bool,
+    /// A container is running, or an Engine call for a task is in progress.
+    busy: bool,
+    /// The longest grace period of the assigned tasks.
+    grace_ms: u64,
+}
+
+impl ShutdownProgress {
+    pub(crate) fn of(local: &Local) -> Self {
+        let routed = local.assignments.view.as_ref().is_some_and(|view| {
+            let mut endpoints = view.endpoints.values();
+            endpoints.any(|endpoint| endpoint.node == view.node && endpoint.state == EndpointState::Ready)
+        });
+        let mut containers = local.containers.values();
+        let busy = containers.any(|seen| seen.state == ContainerState::Running)
+            || local.records.values().any(|record| record.job.is_some());
+        let tasks = local.assignments.tasks.values();
+        let graces = tasks.filter_map(|task| task.template.container.stop_grace_ms);
+        Self {
+            routed,
+            busy,
+            grace_ms: graces.fold(GRACE_DEFAULT_MS, u64::max),
+        }
+    }
+}
+
+/// Whether systemd runs the agent and is powering off or rebooting the host.
+pub(crate) async fn host_is_stopping() -> bool {
+    if std::env::var_os("NOTIFY_SOCKET").is_none() {
+        return false;
+    }
+    let mut systemctl = Command::new("systemctl");
+    systemctl.arg("is-system-running").kill_on_drop(true);
+    // systemctl sends its own exit status to this socket, which is meant for the agent's notifications.
+    systemctl.env_remove("NOTIFY_SOCKET");
+    let output = timeout(SYSTEMCTL_TIMEOUT, systemctl.output()).await;
+    match output.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        // The exit code is non-zero for every state except `running`.
+        Ok(output) => output.stdout.trim_ascii() == b"stopping",
+        Err(error) => {
+            tracing::warn!(%error, "cannot run systemctl; assuming that the host is not shutting down");
+            false
+        }
+    }
+}
+
+/// Takes the node's tasks out of traffic and stops them. `has_session` is whether a manager is connected.
+pub(crate) async fn stop_tasks(agent: &AgentHandle, has_session: bool) {
+    tokio::select! {
+        () = drain_and_stop(agent, has_session) => {}
+        () = extend_stop_timeout() => {}
+    }
+}
+
+async fn drain_and_stop(agent: &AgentHandle, has_session: bool) {
+    let mut progress = agent.progress.clone();
+    agent.say(Word::HostShutdown(ShutdownPhase::Draining));
+    let started = progress.wait_for(|now| now.shutdown.is_some()).await;
+    let Some(start) = started.ok().and_then(|now| now.shutdown) else {
+        return;
+    };
+    if has_session && start.routed {
+        let unrouted = progress.wait_for(|now| now.shutdown.is_some_and(|left| !left.routed));
+        if timeout(LEADER_TIMEOUT, unrouted).await.is_ok() {
+            sleep(Duration::from_millis(DRAIN_MS)).await;
+        } else {
+            tracing::warn!(
+                "the leader did not mark this node down; other nodes may still route to its tasks"
+            );
+        }
+    }
+    agent.say(Word::HostShutdown(ShutdownPhase::Stopping));
+    let limit = Duration::from_millis(start.grace_ms) + STOP_SLACK;
+    match timeout(limit, all_stopped(&mut progress)).await {
+        Ok(true) => tracing::info!("all tasks have stopped"),
+        Ok(false) => tracing::error!("cannot stop the tasks: the Docker Engine does not respond"),
+        Err(_) => tracing::error!(
+            "timed out after {}s waiting for the tasks to stop",
+            limit.as_secs()
+        ),
+    }
+    if has_session {
+        sleep(REPORT_DELAY).await;
+    }
+}
+
+/// Waits until no container runs. Returns false if the Engine stays unresponsive.
+async fn all_stopped(progress: &mut watch::Receiver<Progress>) -> bool {
+    let is_idle = |now: &Progress| now.shutdown.is_some_and(|left| !left.busy);
+    loop {
+        let settled = progress.wait_for(|now| !now.engine_answers || is_idle(now)).await;
+        if settled.is_ok_and(|now| now.engine_answers) {
+            return true;
+        }
+        let responds = timeout(ENGINE_TIMEOUT, progress.wait_for(|now| now.engine_answers)).await;
+        if !responds.is_ok_and(|responds| responds.is_ok()) || progress.has_changed().is_err() {
+            return false;
+        }
+    }
+}
+
+/// Keeps systemd from killing the agent after `TimeoutStopSec`, which a task's grace period may exceed. Never returns.
+async fn extend_stop_timeout() {
+    loop {
+        if let Err(error) = sd_notify::notify(&[NotifyState::ExtendTimeoutUsec(EXTEND_USEC)]) {
+            tracing::warn!(%error, "cannot extend systemd's stop timeout");
+        }
+        sleep(EXTEND_INTERVAL).await;
+    }
+}

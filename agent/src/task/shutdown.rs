@@ -1,0 +1,104 @@
+//! The task state machine while the host shuts down: nothing starts, and no exit counts against the restart policy.
+
+use shoal_proto::node::HOST_SHUTDOWN;
+use shoal_proto::reason::Reason;
+use shoal_proto::task::TaskState;
+
+use super::end::End;
+use super::{Action, Job, Record, World};
+use crate::engine::{ContainerState, Observed};
+
+/// How far a host shutdown has progressed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShutdownPhase {
+    /// Running tasks keep serving while the other nodes stop routing to them.
+    Draining,
+    /// Running tasks are stopped.
+    Stopping,
+}
+
+impl Record {
+    /// Replaces [`Record::step`] during a host shutdown, for tasks that the managers have not stopped.
+    pub fn step_shutdown(
+        &mut self,
+        phase: ShutdownPhase,
+        container: Option<&Observed>,
+        world: &World,
+    ) -> Option<Action> {
+        world.instance.as_ref()?;
+        if let Some(job) = self.job {
+            return matches!(job, Job::Prepare | Job::PostStart).then_some(Action::Cancel(self.task));
+        }
+        let seen = container?;
+        if seen.state != ContainerState::Running {
+            // This includes a container that never started: its secret files do not survive the reboot.
+            let end = End::of_others(seen.exit_code, Reason::HostRebooted);
+            self.end(TaskState::Failed, end, world.now);
+            return None;
+        }
+        if phase == ShutdownPhase::Draining || self.not_before.is_some_and(|then| then > world.now) {
+            return None;
+        }
+        let message = format!("stopping: {HOST_SHUTDOWN}");
+        self.go(self.status.state, &message, world.now);
+        self.job = Some(Job::Stop);
+        Some(Action::Stop(self.task, seen.id.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::reason::Reason;
+    use shoal_proto::task::{DesiredState, Fault, TaskState};
+
+    use super::ShutdownPhase;
+    use crate::engine::ContainerState;
+    use crate::testing::{Bench, assigned};
+
+    fn bench_with_running_task() -> Bench {
+        let mut bench = Bench::new();
+        bench.assign(vec![assigned(1, DesiredState::Running)]);
+        bench.settle();
+        bench
+    }
+
+    fn enter(bench: &mut Bench, phase: ShutdownPhase) {
+        bench.local.shutdown = Some(phase);
+        bench.settle();
+    }
+
+    fn assert_not_counted(bench: &Bench) {
+        let status = bench.status(1);
+        assert_eq!((status.state, status.fault), (TaskState::Failed, Fault::None));
+        assert_eq!(status.reason.as_deref(), Some(&Reason::HostRebooted));
+    }
+
+    #[test]
+    fn a_task_keeps_running_while_draining_and_its_stop_is_not_counted() {
+        let mut bench = bench_with_running_task();
+        enter(&mut bench, ShutdownPhase::Draining);
+        assert_eq!(bench.status(1).state, TaskState::Running);
+        enter(&mut bench, ShutdownPhase::Stopping);
+        assert_eq!(bench.status(1).exit_code, Some(143));
+        assert_not_counted(&bench);
+    }
+
+    #[test]
+    fn a_clean_exit_during_shutdown_does_not_complete_the_task() {
+        let mut bench = bench_with_running_task();
+        let container = bench.container_of(1);
+        bench.engine.exit(&container, 0);
+        enter(&mut bench, ShutdownPhase::Draining);
+        assert_not_counted(&bench);
+    }
+
+    #[test]
+    fn new_tasks_do_not_start_and_unassigned_containers_are_stopped() {
+        let mut bench = bench_with_running_task();
+        bench.local.records.clear();
+        bench.assign(vec![assigned(2, DesiredState::Running)]);
+        enter(&mut bench, ShutdownPhase::Stopping);
+        let states: Vec<_> = bench.engine.all().map(|seen| seen.state).collect();
+        assert_eq!(states, [ContainerState::Exited]);
+    }
+}
