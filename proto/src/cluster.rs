@@ -151,7 +151,7 @@ pub struct ClusterSpec {
     pub revision_history_limit: u32,
     /// How long a node certificate is good.
     pub certificate_lifetime_ms: u64,
-    /// Log driver of tasks that name none; bounded.
+    /// Log driver of tasks that name none. An empty name selects the default driver of each node's Engine.
     pub log_driver: LogDriver,
     /// Evictions in one minute when nodes are lost; zero means no bound but that of a mass loss.
     pub evictions_per_minute: u32,
@@ -218,7 +218,7 @@ impl Default for ClusterSpec {
             task_history_limit: 5,
             revision_history_limit: 20,
             certificate_lifetime_ms: 90 * 24 * 3_600 * 1_000,
-            log_driver: LogDriver::bounded_default(),
+            log_driver: LogDriver::default(),
             evictions_per_minute: 0,
             address_pools: default_address_pools(),
             address_pool_prefix: default_address_pool_prefix(),

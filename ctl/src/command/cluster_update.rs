@@ -59,13 +59,16 @@ pub struct UpdateArgs {
     /// Whether a manager that starts waits for the unlock key, without which its disk tells nothing
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
-    /// Log driver of tasks that name none
+    /// Log driver of tasks that name none; engine-default uses the default of each node's Engine
     #[arg(long, value_name = "NAME")]
     log_driver: Option<String>,
     /// Option of that log driver; with --log-driver, all its options
     #[arg(long, value_name = "KEY=VALUE", requires = "log_driver")]
     log_opt: Vec<String>,
 }
+
+/// The value of `--log-driver` that is stored as an empty driver name.
+const ENGINE_DEFAULT: &str = "engine-default";
 
 /// What is done with services that ask for more than their container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -113,13 +116,18 @@ fn apply(spec: &mut ClusterSpec, args: UpdateArgs) -> anyhow::Result<bool> {
     if let Some(name) = args.log_driver {
         ensure!(
             !name.is_empty(),
-            "--log-driver is empty: name one, such as json-file"
+            "--log-driver is empty: name one, such as json-file or {ENGINE_DEFAULT}"
         );
         let options = args
             .log_opt
             .iter()
             .map(|text| pair(text))
             .collect::<anyhow::Result<_>>()?;
+        let name = if name == ENGINE_DEFAULT {
+            String::new()
+        } else {
+            name
+        };
         driver = Some(shoal_proto::container::LogDriver { name, options });
     }
     let pools = Some(args.address_pool).filter(|pools| !pools.is_empty());
@@ -148,7 +156,10 @@ pub(super) fn lines(spec: &ClusterSpec) -> String {
         0 => "no bound, but 60 a minute while more than a third of the nodes are lost".to_owned(),
         n => format!("at most {n} a minute"),
     };
-    let mut log = spec.log_driver.name.clone();
+    let mut log = match spec.log_driver.name.as_str() {
+        "" => ENGINE_DEFAULT.to_owned(),
+        name => name.to_owned(),
+    };
     for (key, value) in &spec.log_driver.options {
         log.push_str(&format!(" {key}={value}"));
     }
@@ -290,6 +301,18 @@ mod tests {
             );
             assert_ne!(lines(&wanted), lines(&before), "{flags} shows");
         }
+    }
+
+    #[test]
+    fn a_cluster_can_switch_to_the_engines_log_driver_which_new_clusters_use() {
+        let mut spec = ClusterSpec {
+            log_driver: shoal_proto::container::LogDriver::bounded_default(),
+            ..ClusterSpec::default()
+        };
+        let line = Line::parse_from(["update", "--log-driver", "engine-default"]);
+        apply(&mut spec, line.args).unwrap();
+        assert_eq!(spec, ClusterSpec::default());
+        assert!(lines(&spec).contains("engine-default"));
     }
 
     #[test]
