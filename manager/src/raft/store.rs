@@ -134,8 +134,16 @@ fn write_kept(snapshots: &Snapshots, meta: &SnapshotMeta, bytes: &[u8]) -> io::R
     snapshots.keep(&snapshots.write_all(meta, bytes)?)
 }
 
+/// Records `stored` unless a later snapshot is known. A build runs in the background and can finish after the leader's
+/// snapshot was installed and the log up to it was purged.
 fn set_newest(newest: &Mutex<Option<Stored>>, stored: &Stored) {
-    *newest.lock().expect("no holder of this lock panics") = Some(stored.clone());
+    let mut newest = newest.lock().expect("no holder of this lock panics");
+    if newest
+        .as_ref()
+        .is_none_or(|known| known.meta.last_log_id <= stored.meta.last_log_id)
+    {
+        *newest = Some(stored.clone());
+    }
 }
 
 impl RaftStateMachine<Types> for MachineStore {
@@ -203,5 +211,45 @@ impl RaftStateMachine<Types> for MachineStore {
             meta: stored.meta.clone(),
             snapshot: stored,
         }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::bed_test::Ledger;
+    use crate::raft::types::log_id;
+    use crate::raft::{Keyring, Room};
+
+    #[tokio::test]
+    async fn a_slow_build_does_not_replace_a_newer_installed_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let sealer = Arc::new(Keyring::open(dir.path(), None).unwrap().sealer());
+        let snapshots = Arc::new(Snapshots::open(&dir.path().join("snapshots"), sealer).unwrap());
+        let room = Room {
+            reserve_bytes: 4096,
+            floor_bytes: 4096,
+        };
+        let disk = Arc::new(Disk::open(dir.path(), room, None));
+        let mut store = MachineStore::new(Arc::new(Ledger::default()), snapshots.clone(), None, disk);
+        let entry = Entry {
+            log_id: log_id(1, 5),
+            payload: Payload::Blank,
+        };
+        store.apply_one(entry).unwrap();
+        let mut slow_build = store.get_snapshot_builder().await;
+
+        let installed = SnapshotMeta {
+            last_log_id: Some(log_id(1, 90)),
+            ..SnapshotMeta::default()
+        };
+        let received = snapshots.write_all(&installed, b"[]").unwrap();
+        store.install_snapshot(&installed, received).await.unwrap();
+        slow_build.build_snapshot().await.unwrap();
+
+        let current = store.get_current_snapshot().await.unwrap().unwrap();
+        assert_eq!(current.meta, installed);
+        assert_eq!(snapshots.read_all(&current.snapshot).unwrap(), b"[]");
+        assert_eq!(snapshots.newest().unwrap().unwrap().meta, installed);
     }
 }
