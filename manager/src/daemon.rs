@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use shoal_daemon::data_dir::{DataDirError, lock, make_dir, wipe_dir};
+use shoal_daemon::data_dir::{DataDirError, lock, make_dir, sync_dir, wipe_dir};
 use shoal_daemon::health::{self, HealthError};
 use shoal_daemon::home::{Home, HomeError, Member};
 use shoal_daemon::kind::Kind;
@@ -382,9 +382,11 @@ impl Daemon {
         advertised(given.or(self.args.advertise.as_deref()), self.args.listen)
     }
 
-    /// Ends the membership on disk: identity, log, state.
+    /// Deletes the identity, then the Raft state. After a crash in between, the next `init` or `join` deletes the rest.
     fn wipe(&self) -> Result<(), DaemonError> {
         self.home.forget()?;
+        // The two may be on different file systems. A power loss must not leave an identity with half a log.
+        sync_dir(self.home.folder.path())?;
         Ok(wipe_dir(&self.args.state_dir())?)
     }
 

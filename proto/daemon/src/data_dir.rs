@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
@@ -13,7 +13,7 @@ use crate::kind::Kind;
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// The file system said no.
-    #[error("{path}: {source}")]
+    #[error("{path}: {source}{}", sandbox_hint(source))]
     Io {
         /// Which.
         path: PathBuf,
@@ -28,6 +28,15 @@ pub enum DataDirError {
         /// Which daemon.
         kind: Kind,
     },
+}
+
+fn sandbox_hint(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::ReadOnlyFilesystem => {
+            "; if the systemd sandbox makes it read-only, add the directory to ReadWritePaths= with `systemctl edit`"
+        }
+        _ => "",
+    }
 }
 
 impl DataDirError {
@@ -49,14 +58,48 @@ pub fn make_dir(path: &Path) -> Result<(), DataDirError> {
     made.map_err(DataDirError::at(path))
 }
 
-/// Makes a folder empty.
+/// Deletes the contents of a directory and makes it private, creating it if necessary. The result is durable on return.
+///
+/// The directory itself stays, because it may be a mount point or a symbolic link to another disk. Mount points below
+/// it are emptied too, and `lost+found` is left to `fsck`. An interrupted call can be repeated.
 ///
 /// # Errors
-/// When the file system says no.
+/// When an entry cannot be deleted.
 pub fn wipe_dir(path: &Path) -> Result<(), DataDirError> {
-    match fs::remove_dir_all(path) {
+    make_dir(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o700)).map_err(DataDirError::at(path))?;
+    delete_contents(path)
+}
+
+fn delete_contents(dir: &Path) -> Result<(), DataDirError> {
+    for entry in fs::read_dir(dir).map_err(DataDirError::at(dir))? {
+        let entry = entry.map_err(DataDirError::at(dir))?;
+        let path = entry.path();
+        if entry.file_name() == "lost+found" {
+            continue;
+        }
+        if !entry.file_type().map_err(DataDirError::at(&path))?.is_dir() {
+            fs::remove_file(&path).map_err(DataDirError::at(&path))?;
+            continue;
+        }
+        delete_contents(&path)?;
+        match fs::remove_dir(&path).map_err(|error| (error.kind(), error)) {
+            // The directory is a mount point or contains one.
+            Ok(()) | Err((io::ErrorKind::ResourceBusy | io::ErrorKind::DirectoryNotEmpty, _)) => {}
+            Err((_, error)) => return Err(DataDirError::at(&path)(error)),
+        }
+    }
+    sync_dir(dir)
+}
+
+/// Makes the creation and deletion of a directory's entries durable. A missing directory is not an error.
+///
+/// # Errors
+/// When the directory cannot be opened or synced.
+pub fn sync_dir(path: &Path) -> Result<(), DataDirError> {
+    match File::open(path).and_then(|dir| dir.sync_all()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(DataDirError::at(path)(error)),
-        _ => make_dir(path),
+        _ => Ok(()),
     }
 }
 
@@ -76,5 +119,49 @@ pub fn lock(data_dir: &Path, kind: Kind) -> Result<File, DataDirError> {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(DataDirError::InUse { path, kind }),
         Err(error) => Err(DataDirError::at(&path)(error.into())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{MetadataExt as _, symlink};
+
+    use super::*;
+
+    #[test]
+    fn a_wipe_keeps_the_directory_and_lost_and_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+        for file in ["key", "snapshots/1.snap", "lost+found/#12"] {
+            make_dir(path.join(file).parent().unwrap()).unwrap();
+            fs::write(path.join(file), "data").unwrap();
+        }
+        wipe_dir(path).unwrap();
+        assert_eq!(fs::read_dir(path).unwrap().count(), 1);
+        assert!(path.join("lost+found/#12").exists());
+        assert_eq!(fs::metadata(path).unwrap().mode() & 0o777, 0o700);
+    }
+
+    #[test]
+    fn a_wipe_follows_a_link_to_the_directory_but_no_link_inside_it() {
+        let root = tempfile::tempdir().unwrap();
+        let [link, disk, other] = ["manager", "disk", "other"].map(|name| root.path().join(name));
+        for dir in [&disk, &other] {
+            make_dir(dir).unwrap();
+            fs::write(dir.join("key"), "data").unwrap();
+        }
+        symlink(&disk, &link).unwrap();
+        symlink(&other, disk.join("link")).unwrap();
+        wipe_dir(&link).unwrap();
+        assert!(link.is_symlink());
+        assert_eq!(fs::read_dir(&disk).unwrap().count(), 0);
+        assert!(other.join("key").exists());
+    }
+
+    #[test]
+    fn a_read_only_directory_points_to_the_sandbox_setting() {
+        let error = DataDirError::at(Path::new("/usr/shoal"))(io::ErrorKind::ReadOnlyFilesystem.into());
+        assert!(error.to_string().contains("ReadWritePaths="), "{error}");
     }
 }
