@@ -4,6 +4,7 @@ pub mod args;
 pub mod data_dir;
 pub mod health;
 pub mod home;
+mod journal;
 pub mod kind;
 pub mod local;
 pub mod local_client;

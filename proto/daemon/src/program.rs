@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
+use crate::journal::{self, WithPriority};
 use crate::kind::Kind;
 
 /// The membership has ended: the unit does not start the daemon again.
@@ -28,16 +29,24 @@ pub trait Fatal: Display {
     fn needs_a_person(&self) -> bool;
 }
 
-/// Writes the log to standard error: what `SHOAL_LOG` asks for, else what `usual` does.
+/// Logs to standard error with the filter in `SHOAL_LOG`, or `usual` if that is unset. Lines for the journal carry a
+/// priority and no timestamp, because journald adds its own.
 pub fn log_to_stderr(usual: &str) {
     let filter = EnvFilter::try_from_env("SHOAL_LOG").unwrap_or_else(|_| EnvFilter::new(usual));
-    tracing_subscriber::fmt()
+    let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(false)
         // Who reads the log may end before us, and the word about that would end us, too.
-        .log_internal_errors(false)
-        .init();
+        .log_internal_errors(false);
+    if journal::is_stderr() {
+        journal::log_panics();
+        log.with_writer(WithPriority(std::io::stderr))
+            .without_time()
+            .init();
+    } else {
+        log.init();
+    }
 }
 
 /// Cancelled, with these words in the log, when the program is told to stop.
