@@ -95,9 +95,9 @@ pub(crate) fn membership(error: &MembershipError) -> Status {
     let text = error.to_string();
     match error {
         MembershipError::NotLeader { .. } | MembershipError::Failed(_) => Status::unavailable(text),
-        MembershipError::WouldLoseQuorum(_) | MembershipError::NotCaughtUp { .. } => {
-            Status::failed_precondition(text)
-        }
+        MembershipError::WouldLoseQuorum(_)
+        | MembershipError::NotCaughtUp { .. }
+        | MembershipError::TooSlow(_) => Status::failed_precondition(text),
         MembershipError::Unknown(_) => Status::not_found(text),
         MembershipError::Conflict(_) => Status::already_exists(text),
     }

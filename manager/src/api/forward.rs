@@ -127,8 +127,8 @@ impl Forwarding {
                 .filter(|leader| leader.raft_id != self.0.raft.id())),
             Ok(Err(_)) => Err(Status::unavailable("this manager shuts down")),
             Err(_) => Err(Status::unavailable(format!(
-                "no manager leads: fewer than half of the {} managers are in touch",
-                self.0.raft.members().voters.len()
+                "no manager leads: {}",
+                self.0.raft.no_quorum()
             ))),
         }
     }

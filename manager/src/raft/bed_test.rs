@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
-use tokio_stream::wrappers::TcpListenerStream;
+use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Endpoint};
 
 use super::*;
@@ -67,8 +68,16 @@ impl Machine for Ledger {
     }
 }
 
-/// Which managers cannot reach which, by address.
-pub(crate) type Cuts = Arc<Mutex<HashSet<(String, String)>>>;
+/// The network faults of a group, shared by all its connections.
+pub(crate) type Cuts = Arc<Mutex<NetworkFaults>>;
+
+#[derive(Default)]
+pub(crate) struct NetworkFaults {
+    /// Pairs of addresses that cannot reach each other.
+    partitions: HashSet<(String, String)>,
+    /// Latency added to every connection, half in each direction.
+    round_trip: Duration,
+}
 
 /// Plain loopback; a cut pair gets no new connections and its old ones go silent.
 struct Loopback {
@@ -87,6 +96,7 @@ impl Dial for Loopback {
                     return Err(std::io::Error::other("cut"));
                 }
                 let far = tokio::net::TcpStream::connect(&to).await?;
+                far.set_nodelay(true)?;
                 let (near, relayed) = tokio::io::duplex(256 * 1024);
                 tokio::spawn(relay(relayed, far, from, to, cuts));
                 Ok(hyper_util::rt::TokioIo::new(near))
@@ -97,7 +107,7 @@ impl Dial for Loopback {
 }
 
 fn is_cut(cuts: &Cuts, a: &str, b: &str) -> bool {
-    let cuts = cuts.lock().unwrap();
+    let cuts = &cuts.lock().unwrap().partitions;
     cuts.contains(&(a.to_owned(), b.to_owned())) || cuts.contains(&(b.to_owned(), a.to_owned()))
 }
 
@@ -109,8 +119,12 @@ async fn relay(
     to: String,
     cuts: Cuts,
 ) {
-    let (mut near, mut far) = (near, far);
-    let copy = tokio::io::copy_bidirectional(&mut near, &mut far);
+    let (mut near_in, mut near_out) = tokio::io::split(near);
+    let (mut far_in, mut far_out) = far.into_split();
+    let copy = futures::future::try_join(
+        copy_delayed(&mut near_in, &mut far_out, &cuts),
+        copy_delayed(&mut far_in, &mut near_out, &cuts),
+    );
     let cut = async {
         while !is_cut(&cuts, &from, &to) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -123,6 +137,33 @@ async fn relay(
             tokio::time::sleep(Duration::from_secs(30)).await;
         }
     }
+}
+
+// Delays each chunk by half the round trip, without limiting throughput.
+async fn copy_delayed(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+    cuts: &Cuts,
+) -> std::io::Result<()> {
+    let (queue, mut queued) = tokio::sync::mpsc::channel(64);
+    let read = async move {
+        let mut buffer = vec![0; 64 * 1024];
+        while let count @ 1.. = from.read(&mut buffer).await? {
+            let due = Instant::now() + cuts.lock().unwrap().round_trip / 2;
+            queue.send((due, buffer[..count].to_vec())).await.unwrap();
+        }
+        Ok(())
+    };
+    let write = async {
+        while let Some((due, chunk)) = queued.recv().await {
+            if due > Instant::now() {
+                tokio::time::sleep_until(due).await;
+            }
+            to.write_all(&chunk).await?;
+        }
+        to.shutdown().await
+    };
+    futures::future::try_join(read, write).await.map(drop)
 }
 
 /// One manager.
@@ -187,7 +228,7 @@ impl Host {
         let server = tonic::transport::Server::builder().add_service(raft.service().into_server());
         let serving = tokio::spawn(async move {
             server
-                .serve_with_incoming(TcpListenerStream::new(listener))
+                .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)))
                 .await
                 .unwrap();
         });
@@ -335,14 +376,19 @@ impl Group {
     }
 
     pub(crate) fn cut_off(&self, n: usize) {
-        let mut cuts = self.cuts.lock().unwrap();
+        let cuts = &mut self.cuts.lock().unwrap().partitions;
         for other in self.hosts.iter().filter(|h| h.address != self.hosts[n].address) {
             cuts.insert((self.hosts[n].address.clone(), other.address.clone()));
         }
     }
 
     pub(crate) fn reconnect(&self) {
-        self.cuts.lock().unwrap().clear();
+        self.cuts.lock().unwrap().partitions.clear();
+    }
+
+    /// Adds latency to all connections, including open ones.
+    pub(crate) fn set_round_trip(&self, round_trip: Duration) {
+        self.cuts.lock().unwrap().round_trip = round_trip;
     }
 
     pub(crate) async fn stop(&mut self) {

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 use shoal_proto::unlock_key::UnlockKey;
@@ -14,14 +15,19 @@ use super::types::Manager;
 /// An entry may not be larger than this, bytes.
 pub const MAX_ENTRY_BYTES: usize = 1024 * 1024;
 
-/// Between two heartbeats, milliseconds.
-const HEARTBEAT_MS: u64 = 100;
+/// Interval between heartbeats. `start::send_heartbeats` triggers them, because openraft's own interval is too long.
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// openraft lets a follower stand for election when the leader's lease, which is the larger number, and then a time
-/// between the two have passed without a word: 750 to 1000 ms here. The first write after a leader's death is accepted
-/// in little more than that.
-const ELECTION_MIN_MS: u64 = 250;
-const ELECTION_MAX_MS: u64 = 500;
+/// Timeout of a heartbeat, which must exceed `latency::MAX_ROUND_TRIP`. openraft has one setting for both the timeout
+/// and the interval.
+pub(super) const HEARTBEAT_TIMEOUT_MS: u64 = 380;
+
+/// Shortest election timeout. openraft also uses it as the timeout of a vote request: one round trip and one fsync.
+const ELECTION_MIN_MS: u64 = 400;
+
+/// Longest election timeout, and the length of the leader lease. A follower campaigns when the lease and then a random
+/// election timeout have passed since the last heartbeat: 1.0 to 1.2 s.
+const ELECTION_MAX_MS: u64 = 600;
 
 /// A snapshot is made after so many entries.
 const SNAPSHOT_ENTRIES: u64 = 10_000;
@@ -90,7 +96,7 @@ impl RaftConfig {
     pub(crate) fn openraft(&self) -> Result<Arc<Config>, OpenError> {
         let config = Config {
             cluster_name: "shoal".into(),
-            heartbeat_interval: HEARTBEAT_MS,
+            heartbeat_interval: HEARTBEAT_TIMEOUT_MS,
             election_timeout_min: ELECTION_MIN_MS,
             election_timeout_max: ELECTION_MAX_MS,
             enable_pre_vote: Some(true),

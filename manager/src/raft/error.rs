@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::latency::{self, SlowPeer};
 use super::seal::SealError;
 use super::types::Manager;
 
@@ -67,7 +68,7 @@ pub enum OpenError {
 
 /// What an operator can do about a log that is refused.
 pub(crate) const WAYS_OUT: &str = "ways out: if other managers hold the cluster, run `shoal node demote` for this node there, move \
-                            this directory away, start this manager again and `shoal node promote` it; or restore \
+                            the contents of this directory away, start this manager again and `shoal node promote` it; or restore \
                             this directory from a backup taken while the manager was stopped";
 
 /// Why an entry was not accepted, or what is not known about it.
@@ -80,7 +81,7 @@ pub enum ProposeError {
         leader: Option<Manager>,
     },
     /// Nobody leads, or the leader has no quorum. The entry was not written.
-    #[error("no quorum: {reachable} of {voters} managers reachable, {needed} needed")]
+    #[error("no quorum: {reachable} of {voters} managers reachable, {needed} needed{}", latency_hint(reachable >= needed, slow.as_ref()))]
     NoQuorum {
         /// Voters in touch, this manager included.
         reachable: usize,
@@ -88,6 +89,8 @@ pub enum ProposeError {
         voters: usize,
         /// Voters needed.
         needed: usize,
+        /// A voter whose round trip is over the limit.
+        slow: Option<SlowPeer>,
     },
     /// The entry was accepted by the leader, and it is not known whether it will be kept. Ask again with the same
     /// request id to find out.
@@ -143,7 +146,7 @@ pub enum ReadError {
         leader: Option<Manager>,
     },
     /// Leadership could not be confirmed.
-    #[error("no quorum: {reachable} of {voters} managers reachable, {needed} needed")]
+    #[error("no quorum: {reachable} of {voters} managers reachable, {needed} needed{}", latency_hint(reachable >= needed, slow.as_ref()))]
     NoQuorum {
         /// Voters in touch, this manager included.
         reachable: usize,
@@ -151,6 +154,8 @@ pub enum ReadError {
         voters: usize,
         /// Voters needed.
         needed: usize,
+        /// A voter whose round trip is over the limit.
+        slow: Option<SlowPeer>,
     },
     /// The leader could not be confirmed, for want of room on the disks.
     #[error(
@@ -196,9 +201,21 @@ pub enum MembershipError {
         /// How far it came.
         reason: String,
     },
+    /// The new manager is too far from the leader to be a voter. It was removed again.
+    #[error("cannot add the manager: {}; use a closer host", latency::describe(.0.as_ref()))]
+    TooSlow(Option<SlowPeer>),
     /// The change did not come through in time; it may still.
     #[error("the change of managers did not come through: {0}")]
     Failed(String),
+}
+
+/// Explains a missing quorum that unreachable managers do not explain.
+fn latency_hint(quorum_is_reachable: bool, slow: Option<&SlowPeer>) -> String {
+    if quorum_is_reachable || slow.is_some() {
+        format!("; {}", latency::describe(slow))
+    } else {
+        String::new()
+    }
 }
 
 fn list(managers: &[Manager]) -> String {

@@ -414,7 +414,8 @@ async fn without_a_quorum_writes_and_reads_are_refused_with_the_numbers_and_noth
         ProposeError::NoQuorum {
             reachable: 1,
             voters: 3,
-            needed: 2
+            needed: 2,
+            slow: None
         }
     );
     assert_eq!(
@@ -422,7 +423,8 @@ async fn without_a_quorum_writes_and_reads_are_refused_with_the_numbers_and_noth
         Err(ReadError::NoQuorum {
             reachable: 1,
             voters: 3,
-            needed: 2
+            needed: 2,
+            slow: None
         })
     );
     assert_eq!(group.hosts[leader].ledger().texts(), ["before"]);

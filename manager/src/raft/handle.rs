@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::ReadPolicy;
 use openraft::errors::{
     ClientWriteError, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
 };
 use openraft::rt::WatchReceiver;
+use openraft::{LinearizerOption, ReadPolicy};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -20,6 +20,7 @@ use super::config::MAX_ENTRY_BYTES;
 use super::disk::{Disk, Full};
 use super::error::{ProposeError, ReadError};
 use super::keyring::Keyring;
+use super::latency::SlowPeer;
 use super::leadership::Leadership;
 use super::log::Log;
 use super::network::Factory;
@@ -204,7 +205,9 @@ impl RaftHandle {
     pub async fn read_barrier(&self) -> Result<u64, ReadError> {
         let until = Instant::now() + LEADER_WAIT;
         loop {
-            let asked = timeout_at(until, self.inner.raft.get_read_linearizer(ReadPolicy::ReadIndex)).await;
+            // A read can take two round trips, which may be longer than the default wait of one leader lease.
+            let read_index = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(LEADER_WAIT);
+            let asked = timeout_at(until, self.inner.raft.get_read_linearizer(read_index)).await;
             let forward = match asked {
                 Ok(Ok(linearizer)) => {
                     let ready = linearizer
@@ -413,12 +416,19 @@ impl RaftHandle {
         forward.leader_node.clone().filter(|m| m.raft_id != self.inner.me)
     }
 
+    fn slow_voter(&self) -> Option<SlowPeer> {
+        let voters = self.members().voters;
+        let mut reachable = voters.iter().filter(|voter| self.is_reachable(voter.raft_id));
+        reachable.find_map(|voter| self.inner.links.round_trips.slow(voter))
+    }
+
     pub(crate) fn no_quorum(&self) -> ProposeError {
         let (reachable, voters) = self.reach();
         ProposeError::NoQuorum {
             reachable,
             voters,
             needed: voters / 2 + 1,
+            slow: self.slow_voter(),
         }
     }
 
@@ -432,6 +442,7 @@ impl RaftHandle {
             reachable,
             voters,
             needed: voters / 2 + 1,
+            slow: self.slow_voter(),
         }
     }
 

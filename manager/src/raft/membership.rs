@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::error::MembershipError;
 use super::handle::RaftHandle;
+use super::latency::SAMPLES;
 use super::types::{Manager, Types};
 
 /// More managers make every write slower and protect against nothing more.
@@ -70,7 +71,8 @@ impl RaftHandle {
     }
 
     /// Adds a manager that has been started with an empty log: first as a learner, and as a voter once it has the log.
-    /// When it does not catch up within `patience` it is taken out again. Repeating the call is fine.
+    /// When it does not catch up within `patience`, or its round trip is over the limit, it is removed again.
+    /// Repeating the call is fine.
     pub async fn add_manager(&self, manager: Manager, patience: Duration) -> Result<(), MembershipError> {
         let _turn = self.inner.changing.lock().await;
         self.must_lead()?;
@@ -84,17 +86,30 @@ impl RaftHandle {
             manager.clone(),
         )])))
         .await?;
-        if let Err(reason) = self.caught_up(manager.raft_id, patience).await {
+        if let Err(error) = self.check_learner(&manager, patience).await {
             self.change(ChangeMembers::RemoveNodes(BTreeSet::from([manager.raft_id])))
                 .await?;
-            return Err(MembershipError::NotCaughtUp {
-                manager,
-                waited: patience,
-                reason,
-            });
+            return Err(error);
         }
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([manager.raft_id])))
             .await
+    }
+
+    // A voter whose heartbeats time out raises the quorum without ever counting towards it.
+    async fn check_learner(&self, learner: &Manager, patience: Duration) -> Result<(), MembershipError> {
+        let caught_up = self.caught_up(learner.raft_id, patience).await;
+        caught_up.map_err(|reason| MembershipError::NotCaughtUp {
+            manager: learner.clone(),
+            waited: patience,
+            reason,
+        })?;
+        let round_trips = &self.inner.links.round_trips;
+        for _ in 0..2 * SAMPLES {
+            if self.greet(learner).await && round_trips.is_fast(learner) {
+                return Ok(());
+            }
+        }
+        Err(MembershipError::TooSlow(round_trips.slow(learner)))
     }
 
     /// Takes a manager out for good. Refused, with the numbers, when what stays would have no quorum. A leader that is

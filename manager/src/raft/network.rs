@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Status, Streaming};
 
+use super::latency::MAX_ROUND_TRIP;
 use super::network_dial::{Lane, Links};
 use super::network_loan::{Loan, lend};
 use super::network_wire::{
@@ -36,8 +37,8 @@ type Answers<'s> = BoxStream<'s, Result<AppendResult, Failed>>;
 type SnapshotAnswer = Result<SnapshotResponse<Types>, StreamingError<Types>>;
 type TransferAnswer = openraft::raft::TransferLeaderResponse<Types>;
 
-/// Opening a stream of entries: a connection, perhaps a TLS handshake on a busy machine.
-const SETUP_DEADLINE: Duration = Duration::from_millis(1000);
+/// Timeout for opening an append stream. A new connection takes three round trips: TCP, TLS and the request.
+const SETUP_DEADLINE: Duration = MAX_ROUND_TRIP.saturating_mul(5);
 
 /// The other manager must have entries on disk within this time, however slow its disk is.
 const APPEND_DEADLINE: Duration = Duration::from_secs(5);
@@ -148,8 +149,10 @@ impl Network {
         let envelope = Some(self.links.envelope(self.target.raft_id));
         let request = wire::RaftGreetRequest { envelope, disk_full };
         let greeting = async { Ok(self.client(Lane::Beat).await?.greet(request).await?.into_inner()) };
+        let sent = Instant::now();
         match self.call(Lane::Beat, GREET_DEADLINE, greeting).await {
             Ok(response) => {
+                self.links.round_trips.record(&self.target, sent.elapsed());
                 self.links
                     .heard(self.target.raft_id, response.level, response.disk_full);
                 true
@@ -168,7 +171,8 @@ impl Network {
         kind: VoteKind,
     ) -> Result<VoteResponse<Types>, Failed> {
         let message = vote_request_out(&request, self.links.envelope(self.target.raft_id));
-        self.call(Lane::Beat, option.soft_ttl(), async {
+        // The soft limit would leave no time for the voter's fsync at the longest supported round trip.
+        self.call(Lane::Beat, option.hard_ttl(), async {
             let mut client = self.client(Lane::Beat).await?;
             let response = match kind {
                 VoteKind::Real => client.vote(message).await?,
@@ -376,7 +380,16 @@ impl RaftNetworkV2<Types> for Network {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, Failed> {
-        self.ask_vote(request, option, VoteKind::Pre).await
+        let sent = Instant::now();
+        let response = self.ask_vote(request, option, VoteKind::Pre).await?;
+        // Two managers whose pre-votes cross on the network would both campaign and split the vote. On a slow link
+        // that happens in most rounds, so the one with the lower id abandons this round.
+        if response.vote_granted && self.links.has_rival_since(sent) {
+            return Err(unreachable(
+                "pre-vote abandoned for a concurrent candidate".into(),
+            ));
+        }
+        Ok(response)
     }
 
     async fn full_snapshot(

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
+use super::latency::RoundTrips;
 use super::network_wire::{FORMAT, MAX_MESSAGE_BYTES};
 use super::types::Manager;
 
@@ -82,6 +83,7 @@ pub(crate) struct Heard {
 pub(crate) struct Links {
     pub(crate) me: u64,
     pub(crate) level: u32,
+    pub(crate) round_trips: RoundTrips,
     dial: Arc<dyn Dial>,
     known: Mutex<Known>,
 }
@@ -96,6 +98,8 @@ struct Known {
     lost: HashSet<u64>,
     // How often each came back.
     returns: HashMap<u64, watch::Sender<u64>>,
+    // When a manager with a higher id was last granted a pre-vote.
+    rival_at: Option<Instant>,
 }
 
 impl Links {
@@ -103,6 +107,7 @@ impl Links {
         Links {
             me,
             level,
+            round_trips: RoundTrips::default(),
             dial,
             known: Mutex::default(),
         }
@@ -195,6 +200,18 @@ impl Links {
 
     pub(crate) fn last_heard(&self, from: u64) -> Option<Heard> {
         self.lock().heard.get(&from).copied()
+    }
+
+    /// Records that this manager granted a pre-vote to `candidate`.
+    pub(crate) fn granted_pre_vote(&self, candidate: u64) {
+        if candidate > self.me {
+            self.lock().rival_at = Some(Instant::now());
+        }
+    }
+
+    /// Whether a manager with a higher id was granted a pre-vote at or after `since`.
+    pub(crate) fn has_rival_since(&self, since: Instant) -> bool {
+        self.lock().rival_at >= Some(since)
     }
 
     pub(crate) fn envelope(&self, to: u64) -> RaftEnvelope {

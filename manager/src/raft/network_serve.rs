@@ -201,6 +201,9 @@ impl RaftService for Service {
             .pre_vote(vote_request_in(request.get_ref())?)
             .await
             .map_err(stopped)?;
+        if let (true, Some(envelope)) = (response.vote_granted, &request.get_ref().envelope) {
+            self.links.granted_pre_vote(envelope.from);
+        }
         Ok(Response::new(vote_response_out(&response)))
     }
 

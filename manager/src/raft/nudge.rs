@@ -10,10 +10,12 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::handle::RaftHandle;
+use super::latency::MAX_ROUND_TRIP;
 use super::types::Command;
 
-/// An entry that waits from one look to the next, while nothing else is committed, waits too long.
-const LOOK: Duration = Duration::from_millis(300);
+/// An entry that waits from one look to the next, while nothing else is committed, waits too long. A normal commit
+/// takes one round trip.
+const LOOK: Duration = MAX_ROUND_TRIP.saturating_mul(2);
 
 /// Between two entries of nothing at most this long.
 const DEADLINE: Duration = Duration::from_secs(2);

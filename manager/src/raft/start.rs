@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::config::RaftConfig;
+use super::config::{HEARTBEAT_INTERVAL, RaftConfig};
 use super::disk::Disk;
 use super::error::OpenError;
 use super::file::sync_dir_of;
@@ -161,6 +161,7 @@ fn spawn_watchers(handle: &RaftHandle, leadership: watch::Sender<Leadership>, sn
     // Not the handle itself: it holds the tracker that waits for this task.
     spawn(handle, watch_disk(handle.clone()));
     spawn(handle, nudge::run(handle.clone()));
+    spawn(handle, send_heartbeats(handle.clone()));
 }
 
 fn spawn(handle: &RaftHandle, task: impl Future<Output = ()> + Send + 'static) {
@@ -184,6 +185,16 @@ async fn watch_leadership(raft: Raft, me: u64, leadership: watch::Sender<Leaders
         });
         if metrics.changed().await.is_err() {
             leadership.send_replace(Leadership::default());
+            return;
+        }
+    }
+}
+
+// At most one heartbeat per follower is in flight, so a slow link gets one per round trip.
+async fn send_heartbeats(handle: RaftHandle) {
+    loop {
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+        if handle.leadership_now().am_leader() && handle.inner.raft.trigger().heartbeat().await.is_err() {
             return;
         }
     }
