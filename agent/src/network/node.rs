@@ -245,7 +245,8 @@ impl NodeNetwork {
 
     fn lacks(&self) -> Vec<String> {
         let rest = self.lacking.rest().into_iter();
-        rest.chain(self.ipv6.lack()).collect()
+        let firewalls = self.firewalls.borrow().limits.clone();
+        rest.chain(self.ipv6.lack()).chain(firewalls).collect()
     }
 
     /// What is not as it should be is told with each task that cannot be reached for it.
@@ -281,9 +282,11 @@ impl NodeNetwork {
     fn warning(&self, service: ServiceId) -> String {
         let kept = self.kept.borrow();
         let own = kept.ports.get(&service).cloned();
+        let firewalls = self.firewalls.borrow();
         let all = || {
             kept.problems
                 .first()
+                .or(firewalls.problems.first())
                 .map(|words| format!("network of this node: {words}"))
         };
         own.or_else(all).unwrap_or_default()

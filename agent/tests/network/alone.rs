@@ -1,6 +1,7 @@
 //! Network namespaces of a test's own, and commands in them.
 
 use std::fs::{File, read_link};
+use std::io::Write as _;
 use std::os::fd::AsFd as _;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -76,6 +77,7 @@ impl Space {
         let child = Command::new("nsenter")
             .arg(space)
             .args(["sh", "-c", &command])
+            .stdin(Stdio::piped())
             .spawn();
         Running(child.expect("nsenter runs"))
     }
@@ -90,6 +92,14 @@ impl Drop for Space {
 
 /// A process that ends with this value.
 pub(crate) struct Running(Child);
+
+impl Running {
+    /// Writes a line to the standard input of the process.
+    pub(crate) fn send_line(&mut self, line: &str) {
+        let stdin = self.0.stdin.as_mut().expect("stdin is piped");
+        writeln!(stdin, "{line}").expect("the process reads its input");
+    }
+}
 
 impl Drop for Running {
     fn drop(&mut self) {

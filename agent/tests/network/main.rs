@@ -6,6 +6,7 @@ mod beside;
 mod dual;
 mod dual_beside;
 mod dual_sealed;
+mod engine_rules;
 mod features;
 mod keep;
 mod mend;

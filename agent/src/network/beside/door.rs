@@ -13,7 +13,7 @@ use super::native::Name;
 use crate::network::side::Family;
 
 /// Longest wait for one run.
-const LIMIT_MS: u64 = 10_000;
+const LIMIT_MS: u64 = 30_000;
 /// How long `iptables` may wait for others that change its tables, seconds.
 const LOCK_S: &str = "5";
 
@@ -85,15 +85,15 @@ fn plain(family: Family) -> &'static str {
     }
 }
 
-/// Whether a table `filter` of the older kind exists.
-pub(super) fn has_old_filter(family: Family) -> bool {
+/// Whether a legacy iptables table exists.
+pub(super) fn has_legacy_table(family: Family, table: &str) -> bool {
     // Names of such tables that exist, in this thread's network namespace.
     let tables = match family {
         Family::V4 => "/proc/thread-self/net/ip_tables_names",
         Family::V6 => "/proc/thread-self/net/ip6_tables_names",
     };
     let names = std::fs::read_to_string(tables).unwrap_or_default();
-    names.lines().any(|name| name == "filter")
+    names.lines().any(|name| name == table)
 }
 
 /// The program of a kind: by its own name, else the plain one where that is of this kind. None where there is none.
@@ -112,9 +112,9 @@ pub(super) async fn iptables(kind: Kind, family: Family) -> Option<String> {
     (is == kind).then(|| plain.to_owned())
 }
 
-/// The table `filter` as text.
-pub(super) async fn saved(program: &str) -> Result<String, DoorError> {
-    run(&format!("{program}-save"), &["-t", "filter"], "").await
+/// Returns the `iptables-save` output for one table.
+pub(super) async fn saved(program: &str, table: &str) -> Result<String, DoorError> {
+    run(&format!("{program}-save"), &["-t", table], "").await
 }
 
 /// Changes it, whole or not at all.
@@ -132,6 +132,21 @@ pub(super) async fn chains() -> Result<Value, DoorError> {
 /// One table of nftables with its rules.
 pub(super) async fn table((family, name): &Name) -> Result<Value, DoorError> {
     listing(&["-j", "list", "table", family, name]).await
+}
+
+/// Returns firewalld's table as text. nft 1.0.6 prints freed memory for table flags in JSON.
+pub(super) async fn firewalld_table() -> Result<String, DoorError> {
+    run(
+        "nft",
+        &["--terse", "list", "table", "inet", super::firewalld::TABLE],
+        "",
+    )
+    .await
+}
+
+/// Makes firewalld load its permanent configuration.
+pub(super) async fn reload_firewalld() -> Result<(), DoorError> {
+    run("firewall-cmd", &["--reload"], "").await.map(drop)
 }
 
 async fn listing(arguments: &[&str]) -> Result<Value, DoorError> {
@@ -173,6 +188,8 @@ async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, D
     if out.status.success() {
         return Ok(String::from_utf8_lossy(&out.stdout).into_owned());
     }
-    let words = String::from_utf8_lossy(&out.stderr).trim().to_owned();
+    // nft repeats its error, with an excerpt of the input, for every line of a transaction.
+    let stderr = String::from_utf8_lossy(&out.stderr);
+    let words = stderr.trim().lines().next().unwrap_or_default().to_owned();
     Err(DoorError::Refused { program, words })
 }

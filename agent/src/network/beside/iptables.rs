@@ -1,13 +1,24 @@
-//! The table `filter` of `iptables` or `ip6tables`, in either of their kinds: what `iptables-save` says, and the text for
-//! `iptables-restore --noflush` that leads to what should be. Pure.
+//! Computes the `iptables-restore --noflush` input that maintains Shoal's chains in the `filter` and `raw` tables, from
+//! the output of `iptables-save`. Pure.
+//!
+//! ```text
+//! raw     PREROUTING    -> SHOAL-PREROUTING   before the Engine's per-container drop rules
+//! filter  INPUT         -> SHOAL-INPUT        first
+//!         DOCKER-USER   -> SHOAL-FORWARD      after the operator's rules
+//!         FORWARD       -> SHOAL-FORWARD      right after DOCKER-USER, or first without an Engine
+//! ```
+//!
+//! `SHOAL-FORWARD` needs both jumps. The Engine moves its own rules to the top of `FORWARD` when it creates a network, so
+//! only the jump in `DOCKER-USER` always precedes them. An operator's `RETURN` rule skips that jump.
 
 use std::collections::BTreeMap;
 
 use super::openings::{Hook, MARK, Openings, Rule, told};
+use crate::network::ours::DEVICE_PREFIX;
 use crate::network::side::Family;
 
 /// Where Docker leaves room for others, before its own rules.
-const DOCKER_USER: &str = "DOCKER-USER";
+pub(super) const DOCKER_USER: &str = "DOCKER-USER";
 
 /// A table as it was found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -30,6 +41,7 @@ pub(super) struct Steps {
 /// The chain of a hook, ours, and that from which ours is entered.
 fn own(hook: Hook) -> &'static str {
     match hook {
+        Hook::Prerouting => "SHOAL-PREROUTING",
         Hook::Input => "SHOAL-INPUT",
         Hook::Forward => "SHOAL-FORWARD",
     }
@@ -37,6 +49,7 @@ fn own(hook: Hook) -> &'static str {
 
 fn base(hook: Hook) -> &'static str {
     match hook {
+        Hook::Prerouting => "PREROUTING",
         Hook::Input => "INPUT",
         Hook::Forward => "FORWARD",
     }
@@ -47,7 +60,7 @@ fn jump(hook: Hook) -> String {
 }
 
 impl Table {
-    /// From what `iptables-save -t filter` says.
+    /// From what `iptables-save -t TABLE` prints.
     pub(super) fn read(text: &str) -> Self {
         let mut table = Self::default();
         for line in text.lines() {
@@ -64,7 +77,8 @@ impl Table {
         table
     }
 
-    fn rules(&self, chain: &str) -> &[String] {
+    /// Returns the rules of a chain in order.
+    pub(super) fn rules(&self, chain: &str) -> &[String] {
         self.rules.get(chain).map_or(&[], Vec::as_slice)
     }
 
@@ -77,45 +91,92 @@ impl Table {
             || theirs.into_iter().any(|rule| !rule.ends_with(&ours))
     }
 
-    /// From which chain ours is to be entered.
-    fn place(&self, hook: Hook) -> &'static str {
-        let docker = self.rules(base(hook)).iter();
-        let mut docker = docker.filter(|rule| rule.ends_with(&format!("-j {DOCKER_USER}")));
-        if hook == Hook::Forward && docker.next().is_some() {
-            return DOCKER_USER;
+    /// Returns the rules of a chain other than the jump to Shoal's chain for `hook`.
+    fn foreign(&self, chain: &str, hook: Hook) -> Vec<&String> {
+        let jump = format!("-j {}", own(hook));
+        self.rules(chain)
+            .iter()
+            .filter(|rule| !rule.ends_with(&jump))
+            .collect()
+    }
+
+    /// Returns the index of the jump to `DOCKER-USER` among the foreign rules of `FORWARD`.
+    fn docker_user_jump(&self) -> Option<usize> {
+        let jump = format!("-j {DOCKER_USER}");
+        let rules = self.foreign(base(Hook::Forward), Hook::Forward);
+        rules.iter().position(|rule| rule.ends_with(&jump))
+    }
+
+    /// Whether the Engine keeps its rules in this `filter` table.
+    pub(super) fn has_engine(&self) -> bool {
+        self.docker_user_jump().is_some()
+    }
+
+    /// Returns the chains that must jump to Shoal's chain for `hook`, each with the index of the jump.
+    fn jumps(&self, hook: Hook) -> Vec<(&'static str, usize)> {
+        let before = |chain: &'static str, is_next: &dyn Fn(&str) -> bool| {
+            let rules = self.foreign(chain, hook);
+            (chain, rules.iter().take_while(|rule| !is_next(rule)).count())
+        };
+        match (hook, self.docker_user_jump()) {
+            (Hook::Prerouting, _) => {
+                let other_interface = format!("! -i {DEVICE_PREFIX}");
+                vec![before(base(hook), &|rule| rule.contains(&other_interface))]
+            }
+            (Hook::Forward, Some(index)) => vec![
+                before(DOCKER_USER, &|rule| rule == "-j RETURN"),
+                (base(hook), index + 1),
+            ],
+            _ => vec![(base(hook), 0)],
         }
-        base(hook)
     }
 
     /// What leads to a table that lets the openings through; with none, to one without a trace of us. `kind` is what
     /// people call it.
     pub(super) fn steps(&self, openings: Option<&Openings>, (kind, family): (&str, Family)) -> Steps {
+        let hooks =
+            [Hook::Input, Hook::Forward].map(|hook| (hook, openings.filter(|_| self.restricts(hook))));
+        self.plan("filter", &hooks, (kind, family))
+    }
+
+    /// Like [`Self::steps`], for the `raw` table. The chain is installed before any drop rule exists, so that an Engine
+    /// upgrade does not interrupt traffic.
+    pub(super) fn raw_steps(&self, openings: Option<&Openings>, (kind, family): (&str, Family)) -> Steps {
+        // `iptables-save` lists no chains for a table that holds rules written with `nft`.
+        let is_readable = self.policies.contains_key(base(Hook::Prerouting));
+        let openings = openings.filter(|openings| is_readable && openings.subnets(family).next().is_some());
+        self.plan("raw", &[(Hook::Prerouting, openings)], (kind, family))
+    }
+
+    fn plan(
+        &self,
+        table: &str,
+        hooks: &[(Hook, Option<&Openings>)],
+        (kind, family): (&str, Family),
+    ) -> Steps {
         let mut steps = Steps::default();
         let mut lines = Vec::new();
-        let openings = openings.filter(|openings| openings.concern(family));
-        for hook in Hook::ALL {
-            let wanted = openings.filter(|_| self.restricts(hook));
-            lines.extend(match wanted {
-                Some(openings) => self.open(hook, &openings.for_iptables(hook, family)),
-                None => self.close(hook),
-            });
-            if let Some(openings) = wanted {
-                let about = told(&openings.for_iptables(hook, family));
-                let place = self.place(hook);
-                steps
-                    .kept
-                    .push(format!("{kind} {place} → {}: {about}", own(hook)));
-            }
+        for &(hook, openings) in hooks {
+            let Some(openings) = openings.filter(|openings| openings.concern(family)) else {
+                lines.extend(self.close(hook));
+                continue;
+            };
+            let rules = openings.for_iptables(hook, family);
+            lines.extend(self.open(hook, &rules));
+            let (from, _) = self.jumps(hook)[0];
+            steps
+                .kept
+                .push(format!("{kind} {from} → {}: {}", own(hook), told(&rules)));
         }
         if !lines.is_empty() {
-            steps.script = Some(format!("*filter\n{}\nCOMMIT\n", lines.join("\n")));
+            steps.script = Some(format!("*{table}\n{}\nCOMMIT\n", lines.join("\n")));
         }
         steps
     }
 
     fn open(&self, hook: Hook, rules: &[Rule]) -> Vec<String> {
         let mut lines = Vec::new();
-        let (own, place) = (own(hook), self.place(hook));
+        let own = own(hook);
         let wanted = rules.iter().map(Rule::comment);
         let is = self.rules(own).iter().filter_map(|rule| comment(rule));
         if !self.policies.contains_key(own) || !wanted.eq(is) {
@@ -126,10 +187,15 @@ impl Table {
                 format!("-A {own} {matches} -m comment --comment \"{comment}\" -j ACCEPT")
             }));
         }
-        let entered = self.rules(place).first();
-        if entered.is_none_or(|first| *first != jump(hook)) {
-            lines.extend(self.leave(hook));
-            lines.push(format!("-I {place} 1 {}", jump(hook)));
+        let (jumps, jump, existing) = (self.jumps(hook), jump(hook), self.leave(hook));
+        let is_in_place = |(chain, index): &(&str, usize)| self.rules(chain).get(*index) == Some(&jump);
+        if existing.len() != jumps.len() || !jumps.iter().all(is_in_place) {
+            lines.extend(existing);
+            lines.extend(
+                jumps
+                    .iter()
+                    .map(|(chain, index)| format!("-I {chain} {} {jump}", index + 1)),
+            );
         }
         lines
     }

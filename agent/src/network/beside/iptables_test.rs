@@ -88,6 +88,30 @@ fn docker_leaves_a_place_for_us() {
 }
 
 #[test]
+fn the_forward_jumps_follow_the_rules_of_the_operator() {
+    let jump = "-m comment --comment shoal -j SHOAL-FORWARD";
+    let restricted = format!(
+        "-A FORWARD -j DOCKER-USER\n-A FORWARD -j DOCKER-FORWARD\n-A DOCKER-USER {jump}\n\
+         -A DOCKER-USER -i eth0 -j DROP\n-A DOCKER-USER -j RETURN\n"
+    );
+    let lines = script(&restricted);
+    let moved = [
+        format!("-D DOCKER-USER {jump}"),
+        format!("-I DOCKER-USER 2 {jump}"),
+        format!("-I FORWARD 2 {jump}"),
+        "COMMIT".to_owned(),
+    ];
+    assert!(lines.ends_with(&moved), "{lines:?}");
+}
+
+#[test]
+fn a_raw_table_that_iptables_cannot_list_is_left_alone() {
+    let script = |saved| Table::read(saved).raw_steps(Some(&openings()), IPTABLES).script;
+    assert_eq!(script("# Table `raw' is incompatible, use 'nft' tool.\n"), None);
+    assert!(script(":PREROUTING ACCEPT [0:0]\n").is_some());
+}
+
+#[test]
 fn nothing_of_ours_stays_behind() {
     let kept = carried_out(UFW, &script(UFW));
     let steps = Table::read(&kept).steps(None, IPTABLES);

@@ -22,6 +22,8 @@ pub struct State {
     pub kept: Vec<String>,
     /// What is in the way and cannot be mended from here.
     pub problems: Vec<String>,
+    /// Firewall settings that break only some traffic, each with its remedy.
+    pub limits: Vec<String>,
     /// Nothing of ours is left.
     pub cleared: bool,
 }

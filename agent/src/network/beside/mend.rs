@@ -6,19 +6,20 @@ use std::net::Ipv4Addr;
 use serde_json::Value;
 
 use super::door::{self, DoorError, Kind};
-use super::fence;
+use super::firewalld::{self, Firewalld};
 use super::in_way::{self, Rules};
 use super::iptables::Table;
 use super::keep::State;
 use super::native::{Base, Chains, Name, bases};
 use super::openings::Openings;
+use super::{docker_user, fence};
 use crate::network::model::Bridging;
 use crate::network::side::Family;
 
 /// Looks at all firewalls and mends them once.
-pub async fn mend(openings: Option<&Openings>, bridging: Bridging) -> State {
+pub async fn mend(openings: Option<&Openings>, bridging: Bridging, firewalld: &Firewalld) -> State {
     let mut state = State::default();
-    let bases = match door::chains().await {
+    let mut bases = match door::chains().await {
         Ok(listed) => {
             keep_apart(&listed, openings, bridging).await;
             bases(&listed)
@@ -28,22 +29,20 @@ pub async fn mend(openings: Option<&Openings>, bridging: Bridging) -> State {
             Vec::new()
         }
     };
+    state.take(by_firewalld(firewalld, &mut bases, openings).await);
     let mut native = Vec::new();
     let kinds = Family::ALL.map(|family| Kind::ALL.map(|kind| (kind, family)));
     for (kind, family) in kinds.into_iter().flatten() {
         let theirs = |base: &&Base| kind == Kind::New && base.is_of_iptables(family);
         let is_there = match kind {
             Kind::New => bases.iter().any(|base| base.is_of_iptables(family)),
-            Kind::Old => door::has_old_filter(family),
+            Kind::Old => door::has_legacy_table(family, "filter"),
         };
         if !is_there {
             continue;
         }
         match door::iptables(kind, family).await {
-            Some(program) => {
-                let told = kind.told(family);
-                state.take(by_iptables(&program, (&told, family), openings).await);
-            }
+            Some(program) => state.take(by_iptables(&program, (kind, family), openings).await),
             // Nobody else reads them either.
             None => native.extend(bases.iter().filter(theirs)),
         }
@@ -86,7 +85,8 @@ pub async fn in_the_way(openings: &Openings, hosts: &BTreeSet<Ipv4Addr>) -> Vec<
 /// Sees to the fence around our bridges. A kernel without it does without: it counts only while no agent runs.
 async fn keep_apart(listed: &Value, openings: Option<&Openings>, bridging: Bridging) {
     let wanted = openings.filter(|_| bridging == Bridging::Plain);
-    let lines = fence::steps(listed, wanted.map(|openings| &openings.blocks));
+    let subnets = wanted.map(|openings| openings.networks.keys().copied().collect());
+    let lines = fence::steps(listed, subnets.as_ref());
     if lines.is_empty() {
         return;
     }
@@ -104,24 +104,63 @@ impl State {
             Ok(more) => {
                 self.kept.extend(more.kept);
                 self.problems.extend(more.problems);
+                self.limits.extend(more.limits);
             }
             Err(error) => self
                 .problems
-                .push(format!("a firewall of this host cannot be seen to: {error}")),
+                .push(format!("cannot update the host firewall: {error}")),
         }
     }
 }
 
-async fn by_iptables(program: &str, told: (&str, Family), openings: Option<&Openings>) -> Came {
-    let table = Table::read(&door::saved(program).await?);
-    let steps = table.steps(openings, told);
-    if let Some(script) = &steps.script {
-        door::restore(program, script).await?;
+/// Configures a firewalld that owns its table, and removes that table's chains from `bases`.
+async fn by_firewalld(firewalld: &Firewalld, bases: &mut Vec<Base>, openings: Option<&Openings>) -> Came {
+    let is_of_firewalld = |base: &Base| base.table.0 == "inet" && base.table.1 == firewalld::TABLE;
+    let is_running = bases.iter().any(is_of_firewalld);
+    let listing = if is_running {
+        door::firewalld_table().await?
+    } else {
+        String::new()
+    };
+    let is_owned = firewalld::is_owned(&listing);
+    bases.retain(|base| !(is_owned && is_of_firewalld(base)));
+    let mut state = State::default();
+    match openings {
+        Some(openings) if is_owned => state = firewalld.configure(openings, &listing).await,
+        Some(_) => {}
+        None => {
+            let failure = firewalld::remove(is_running).await.err();
+            state
+                .problems
+                .extend(failure.map(|error| format!("cannot remove the firewalld zone shoal: {error}")));
+        }
     }
-    Ok(State {
-        kept: steps.kept,
-        ..State::default()
-    })
+    Ok(state)
+}
+
+async fn by_iptables(program: &str, (kind, family): (Kind, Family), openings: Option<&Openings>) -> Came {
+    let name = kind.told(family);
+    let variant = (name.as_str(), family);
+    let filter = Table::read(&door::saved(program, "filter").await?);
+    let with_engine = openings.filter(|_| filter.has_engine());
+    let mut steps = vec![filter.steps(openings, variant)];
+    // Listing a legacy table creates it, and the kernel may lack its module.
+    if kind == Kind::New || door::has_legacy_table(family, "raw") {
+        // Without a readable `raw` table the Engine has no rules there either.
+        let raw = door::saved(program, "raw").await.unwrap_or_default();
+        steps.push(Table::read(&raw).raw_steps(with_engine, variant));
+    }
+    let mut state = State::default();
+    for step in steps {
+        if let Some(script) = &step.script {
+            door::restore(program, script).await?;
+        }
+        state.kept.extend(step.kept);
+    }
+    if let Some(openings) = with_engine {
+        state.problems = docker_user::blocking_rules(&filter, openings, variant);
+    }
+    Ok(state)
 }
 
 async fn by_nft(table: &Name, bases: &[&Base], openings: Option<&Openings>) -> Came {
@@ -140,8 +179,19 @@ async fn by_nft(table: &Name, bases: &[&Base], openings: Option<&Openings>) -> C
         lines.extend(more);
         state.kept.extend(kept);
     }
-    if !lines.is_empty() {
-        door::nft(&lines).await?;
+    if lines.is_empty() {
+        return Ok(state);
+    }
+    match door::nft(&lines).await {
+        Err(DoorError::Refused { words, .. }) if words.contains("Operation not permitted") => {
+            state.kept.clear();
+            state.problems.push(format!(
+                "nftables table {} {} may block traffic to the tasks on this node, and the program that owns it admits \
+                 no other rules; configure that program not to set the table's owner flag",
+                table.0, table.1
+            ));
+        }
+        other => other?,
     }
     Ok(state)
 }

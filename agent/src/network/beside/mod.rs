@@ -1,9 +1,11 @@
-//! Living beside the host's firewall: what of ours would be dropped by rules of others is let through by named rules in
-//! the chains where that counts, kept there, told, and taken away when the node leaves. Nothing is opened to anybody but
-//! the cluster's nodes and our own containers; published ports are opened only as far as they were translated.
+//! Host firewall integration. Inserts tagged accept rules for cluster traffic into the iptables and nftables chains that
+//! would drop it, restores them after a reload, and removes them on leave. Where firewalld owns its table, it gets a zone
+//! and two policies instead. The operator's rules in `DOCKER-USER` run before Shoal's.
 
+mod docker_user;
 mod door;
 mod fence;
+mod firewalld;
 mod in_way;
 mod iptables;
 mod keep;
@@ -11,6 +13,7 @@ mod mend;
 mod native;
 mod openings;
 
+pub use firewalld::Firewalld;
 pub use keep::{Beside, State};
 pub use mend::{in_the_way, mend};
 pub use openings::Openings;

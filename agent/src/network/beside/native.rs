@@ -9,9 +9,11 @@ use super::openings::{Hook, MARK, Openings, Rule, told};
 use crate::network::ours::TABLE;
 use crate::network::side::Family;
 
-/// Tables that see to our packets as they should: the Engine's lets through what its networks say, and those of
-/// `kube-proxy` drop what is for its own services.
-const LEFT_ALONE: [&str; 2] = ["docker-bridges", "kube-proxy"];
+/// Tables that get no rules: `kube-proxy` drops only traffic for its own services, and firewalld's drop table exists
+/// only during a reload or in panic mode.
+const LEFT_ALONE: [&str; 2] = ["kube-proxy", "firewalld_policy_drop"];
+/// The table of an Engine that uses the nftables backend. It drops tunnel traffic of internal networks.
+const ENGINE_TABLE: &str = "docker-bridges";
 
 /// A table: its family and name.
 pub(super) type Name = (String, String);
@@ -52,6 +54,7 @@ impl Base {
     /// Where our rules count; none for hooks at which we make none.
     pub(super) fn our_hook(&self) -> Option<Hook> {
         match self.hook.as_str() {
+            "prerouting" if self.table.1 == ENGINE_TABLE => Some(Hook::Prerouting),
             "input" => Some(Hook::Input),
             "forward" => Some(Hook::Forward),
             _ => None,
@@ -163,7 +166,7 @@ impl Chains {
         let wanted = wanted.filter(|_| restricts);
         let rules = wanted.map_or_else(Vec::new, |(openings, hook)| openings.for_nft(hook, base.family()));
         let name = base.told();
-        let kept = wanted.map(|_| format!("nft {name}: {}", told(&rules)));
+        let kept = (!rules.is_empty()).then(|| format!("nft {name}: {}", told(&rules)));
         let is = found.iter().filter(|rule| rule.is_ours()).count();
         let first = found.iter().take(rules.len()).map(|rule| &rule.comment);
         let wanted: Vec<_> = rules.iter().map(Rule::comment).collect();

@@ -27,11 +27,9 @@ fn openings() -> Openings {
 
 #[test]
 fn chains_that_could_drop_our_packets_are_found() {
-    let mut docker = chain("docker-bridges", "filter-FORWARD", "forward", "accept");
-    docker["chain"]["family"] = "ip".into();
     let all = listed(&[
         chain("shoal", "refuse", "input", "accept"),
-        docker,
+        chain("kube-proxy", "filter-forward", "forward", "accept"),
         json!({ "chain": { "family": "inet", "table": "firewalld", "name": "filter_INPUT_ZONES" } }),
         json!({ "chain": { "family": "arp", "table": "t", "name": "c", "type": "filter", "hook": "input" } }),
         json!({ "chain": { "family": "ip6", "table": "t", "name": "c", "type": "filter", "hook": "input" } }),

@@ -1,6 +1,6 @@
 //! What has to pass a host's firewall for the cluster to work, in the words of `iptables` and of `nft`. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use shoal_proto::overlay::{SEALED_PORT, WIREGUARD_PORT};
@@ -8,7 +8,7 @@ use shoal_proto::reach::PROBE_PORT;
 
 use super::in_way::Packet;
 use crate::network::dns;
-use crate::network::ours::{WIREGUARD_DEVICE, fnv};
+use crate::network::ours::{self, WIREGUARD_DEVICE, fnv};
 use crate::network::side::{Block, Family, Side};
 use crate::network::view::{self, View};
 
@@ -18,14 +18,14 @@ pub(super) const MARK: &str = "shoal";
 /// When in a packet's way a rule counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Hook {
+    /// Before connection tracking, where Engine 28 and later drop packets that are routed straight to a container. The
+    /// Engine exempts networks in `nat-unprotected` mode, but a network created by an older Engine lacks that mode and
+    /// cannot be changed while it has containers.
+    Prerouting,
     /// For the host itself.
     Input,
     /// Through it.
     Forward,
-}
-
-impl Hook {
-    pub(super) const ALL: [Self; 2] = [Self::Input, Self::Forward];
 }
 
 /// What is to pass.
@@ -35,13 +35,22 @@ pub struct Openings {
     host: Option<Ipv4Addr>,
     /// The other nodes' hosts.
     peers: BTreeSet<Ipv4Addr>,
-    tunnel_port: u16,
+    pub(super) tunnel_port: u16,
     /// Whether encrypted networks concern this node.
     seals: bool,
     /// Whether networks with IPv6 do.
     six: bool,
-    /// Networks of this node: what bridges must not pass by themselves.
-    pub(super) blocks: BTreeSet<Block>,
+    /// The networks that this node carries, by subnet. A dual-stack network has two entries.
+    pub(super) networks: BTreeMap<Block, CarriedNetwork>,
+}
+
+/// The names of a network that this node carries.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CarriedNetwork {
+    pub(super) name: String,
+    pub(super) bridge: String,
+    /// The VXLAN device that carries the network to other nodes.
+    pub(super) tunnel: &'static str,
 }
 
 /// One rule that lets something pass.
@@ -80,11 +89,16 @@ impl Openings {
             tunnel_port: view.overlay.port,
             seals: view::seals(view),
             six: view.networks.values().any(|network| network.prefix.is_some()),
-            blocks: view::carried(view)
-                .flat_map(|(_, network)| {
+            networks: view::carried(view)
+                .flat_map(|(id, network)| {
+                    let carried = CarriedNetwork {
+                        name: network.name.clone(),
+                        bridge: ours::bridge(id),
+                        tunnel: view::lane(view, id).device(),
+                    };
                     let six = network.prefix.map(Side::V6);
                     let sides = [Some(Side::V4), six].into_iter().flatten();
-                    sides.map(|side| side.block(network.subnet))
+                    sides.map(move |side| (side.block(network.subnet), carried.clone()))
                 })
                 .collect(),
         }
@@ -117,12 +131,25 @@ impl Openings {
         family == Family::V4 || self.six
     }
 
+    /// Returns the subnets of one family that this node carries.
+    pub(super) fn subnets(&self, family: Family) -> impl Iterator<Item = &Block> {
+        self.networks
+            .keys()
+            .filter(move |subnet| Family::of(subnet.first) == family)
+    }
+
     /// For `iptables` and, of IPv6, `ip6tables`, each without comment and verdict.
     pub(super) fn for_iptables(&self, hook: Hook, family: Family) -> Vec<Rule> {
         let rule = |about, matches: &str| Rule {
             matches: matches.to_owned(),
             about,
         };
+        if hook == Hook::Prerouting {
+            let subnets = self.subnets(family);
+            return subnets
+                .map(|subnet| rule(WITHIN, &format!("-d {subnet} -i shl+")))
+                .collect();
+        }
         if hook == Hook::Forward {
             return vec![
                 rule(WITHIN, "-i shl+ -o shl+"),
@@ -161,6 +188,14 @@ impl Openings {
     /// The same for `nft`, in a table of one family, or with none, of both.
     pub(super) fn for_nft(&self, hook: Hook, family: Option<Family>) -> Vec<Rule> {
         let rule = |about, matches: String| Rule { matches, about };
+        if hook == Hook::Prerouting {
+            let family = family.unwrap_or(Family::V4);
+            let matches = |subnet| format!("iifname \"shl*\" {} daddr {subnet}", family.word());
+            return self
+                .subnets(family)
+                .map(|subnet| rule(WITHIN, matches(subnet)))
+                .collect();
+        }
         if hook == Hook::Forward {
             let answers = "ct state established,related";
             return vec![

@@ -41,6 +41,7 @@ pub struct Linux {
     pub(super) runs: OwnRuns,
     /// The program that seals, where the kernel cannot.
     pub(super) program: Program,
+    firewalld: beside::Firewalld,
     /// Asked once.
     memory: tokio::sync::OnceCell<Memory>,
     /// Held alone for a list: the kernel answers no second one over the same socket.
@@ -75,6 +76,7 @@ impl Linux {
             bridges: Mutex::default(),
             runs: OwnRuns::default(),
             program,
+            firewalld: beside::Firewalld::default(),
             memory: tokio::sync::OnceCell::new(),
             asking: tokio::sync::RwLock::default(),
         })
@@ -308,7 +310,7 @@ impl Kernel for Linux {
     }
 
     async fn beside(&self, openings: Option<&beside::Openings>) -> beside::State {
-        beside::mend(openings, sysctl::bridging().unwrap_or_default()).await
+        beside::mend(openings, sysctl::bridging().unwrap_or_default(), &self.firewalld).await
     }
 
     async fn in_the_way(&self, openings: &beside::Openings, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
