@@ -56,6 +56,12 @@ impl Found {
                     self.apply_change(*family, change);
                 }
             }
+            Op::RemoveBridge(bridge) => {
+                self.local.bridges.remove(bridge);
+                self.local.gateways.retain(|(name, _)| name != bridge);
+                self.proxies.retain(|proxy| proxy.bridge != *bridge);
+                self.asking.remove(bridge);
+            }
             Op::AddAsking(bridge) => {
                 self.asking.insert(bridge.clone());
             }

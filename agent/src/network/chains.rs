@@ -7,7 +7,7 @@ use shoal_proto::overlay::{SEALED_PORT, WIREGUARD_PORT};
 use shoal_proto::reach::PROBE_PORT;
 
 use super::dns::PORT as NAMES;
-use super::ours::{BRIEF, DEVICE, MARK_MASK, SEALED_DEVICE, WIREGUARD_DEVICE};
+use super::ours::{BRIEF, DEVICE, MARK_FLAG, MARK_MASK, SEALED_DEVICE, WIREGUARD_DEVICE};
 use super::side::{Family, Side};
 use super::table::{Base, Chain, Rule};
 use super::view::View;
@@ -89,7 +89,7 @@ fn guard(family: Family) -> Vec<String> {
             "iifname vmap {{ \"{DEVICE}\" : goto tunnel, \"{SEALED_DEVICE}\" : goto sealed-tunnel, \"{WIREGUARD_DEVICE}\" : \
              goto sealing }}"
         ),
-        format!("ct direction reply ct mark & {MARK_MASK:#x} != 0 meta mark set ct mark & {MARK_MASK:#x}"),
+        format!("ct direction reply ct mark & {MARK_FLAG:#x} != 0 meta mark set ct mark & {MARK_MASK:#x}"),
         "ct direction reply accept".to_owned(),
         "goto own-network".to_owned(),
     ];
@@ -120,7 +120,7 @@ fn tunnel(family: Family) -> Vec<String> {
 fn entered(device: &str) -> [String; 2] {
     [
         format!("ct state new fib saddr oifname != \"{device}\" ct mark set ether saddr map @entries"),
-        format!("ct direction original ct mark & {MARK_MASK:#x} != 0 ct mark set ether saddr map @entries"),
+        format!("ct direction original ct mark & {MARK_FLAG:#x} != 0 ct mark set ether saddr map @entries"),
     ]
 }
 
@@ -264,7 +264,7 @@ fn from_sealed() -> Vec<String> {
     vec![
         format!("oifname \"{DEVICE}\" drop"),
         // What entered at another node is answered through the tunnel.
-        format!("ct direction reply ct mark & {MARK_MASK:#x} != 0 oifname != \"{SEALED_DEVICE}\" drop"),
+        format!("ct direction reply ct mark & {MARK_FLAG:#x} != 0 oifname != \"{SEALED_DEVICE}\" drop"),
     ]
 }
 

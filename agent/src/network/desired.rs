@@ -7,8 +7,8 @@ use shoal_proto::overlay::{SEALED_IDENTIFIER, SEALED_PORT};
 use shoal_proto::subnet::Subnet;
 
 use super::model::{
-    Bridging, Desired, Device, End, Interface, Lane, Local, Proxy, Route, Rule, RuleStep, Tunnel, Way,
-    right_port,
+    Bridging, Desired, Device, End, Interface, Lane, Local, MarkMatch, Proxy, Route, Rule, RuleStep, Tunnel,
+    Way, right_port,
 };
 use super::ours;
 use super::ruleset;
@@ -20,8 +20,8 @@ use super::view::{self, Peer, View};
 const MAIN: u32 = 254;
 /// Its table of what is for this node.
 const LOCAL: u32 = 255;
-/// Taken for the underlay's largest packet, in bytes, while no device holds the node's address.
-const USUAL_MTU: u32 = 1_500;
+/// Taken for the underlay's largest packet, in bytes, while it is unknown.
+pub(super) const USUAL_MTU: u32 = 1_500;
 /// WireGuard fills packets up to a multiple of this, in bytes.
 const PADDING: u32 = 16;
 /// Least size of a packet that every IPv4 link carries (RFC 791 asks hosts for 576).
@@ -185,7 +185,11 @@ fn open(view: &View, this: &Peer, (address, local): (Ipv4Addr, &Local)) -> End<D
             tunnel: Tunnel {
                 identifier: view.overlay.identifier,
                 port: view.overlay.port,
-                local: this.host,
+                local: if local.behind_nat {
+                    Ipv4Addr::UNSPECIFIED
+                } else {
+                    this.host
+                },
                 address: this.number.mac(),
                 over: None,
             },
@@ -295,7 +299,10 @@ fn rules(view: &View, family: Family) -> BTreeSet<Rule> {
         step,
     };
     let unmarked = Rule {
-        mark: Some(0),
+        mark: Some(MarkMatch {
+            value: 0,
+            mask: u32::MAX,
+        }),
         ..rule(ours::RULE_UNMARKED, RuleStep::Goto(ours::RULE_END))
     };
     let enter = view::carried(view).map(|(id, _)| {
@@ -317,7 +324,10 @@ fn rules(view: &View, family: Family) -> BTreeSet<Rule> {
             .into_iter()
             .filter(|(lane, _)| *lane == Lane::Open || view::seals(view));
         parts.map(|(lane, preference)| Rule {
-            mark: Some(ours::mark(peer.number)),
+            mark: Some(MarkMatch {
+                value: ours::mark(peer.number),
+                mask: ours::MARK_MASK,
+            }),
             ..rule(
                 preference,
                 RuleStep::Table(ours::routing_table(lane, peer.number)),

@@ -16,6 +16,7 @@ use super::desired::desired;
 use super::difference::difference;
 use super::kernel::{Ended, Kernel, KernelError, Led, Sight, apply_all};
 use super::led::{ended, led_to, open};
+use super::leftovers::{stale_bridges, subnets_with_legacy_marks};
 use super::mended::{IneffectiveRepairs, Mended, keep_in_mind};
 use super::model::{Desired, Found, Op};
 use super::ports::Ports;
@@ -362,11 +363,16 @@ impl Work {
         let host = view.and_then(View::this).map(|this| this.host);
         let last_read = self.looked;
         self.look(host).await?;
+        self.remove_stale_bridges(view).await?;
         let found = self.found.as_mut().expect("it was looked");
         let wanted = view.map_or_else(Desired::default, |view| desired(view, &found.local));
         let ops = difference(&wanted, found);
         let begun = Instant::now();
         let failed = apply_all(self.kernel.as_ref(), &ops).await;
+        if let Some(subnets) = view.and_then(|view| subnets_with_legacy_marks(view, &ops)) {
+            let count = self.kernel.upgrade_marks(&subnets).await?;
+            tracing::info!(count, "converted the connection marks of the previous release");
+        }
         tracing::debug!(steps = ops.len(), failed = failed.len(), took = ?begun.elapsed(), "steps taken");
         if !failed.is_empty() {
             self.found = None;
@@ -391,6 +397,20 @@ impl Work {
         self.before = view.cloned();
         self.ports.listen();
         Ok(Vec::new())
+    }
+
+    async fn remove_stale_bridges(&mut self, view: Option<&View>) -> Result<(), KernelError> {
+        // A bridge may belong to a network of a newer view.
+        let is_current = !self.wishes.has_changed().unwrap_or(true);
+        let Some(found) = self.found.as_mut().filter(|_| is_current) else {
+            return Ok(());
+        };
+        for step in stale_bridges(view, &found.local) {
+            tracing::info!(?step, "deleting a bridge that no network uses");
+            self.kernel.apply(&step).await?;
+            found.apply(&step);
+        }
+        Ok(())
     }
 
     /// Reads the kernel back after a repair. Another program is blamed only if the repair had an effect.

@@ -12,6 +12,7 @@ pub mod ipv6;
 pub mod keeper;
 pub mod kernel;
 mod led;
+mod leftovers;
 pub mod mended;
 pub mod model;
 pub mod node;

@@ -129,8 +129,12 @@ impl<L, D, R> Holding<L, D, R> {
 pub struct Local {
     /// Bridges with a name of ours, and their ports.
     pub bridges: BTreeMap<String, BTreeSet<String>>,
-    /// Largest packet on the device that holds this node's host address, in bytes; 0 when no device holds it.
+    /// The IPv4 addresses of those bridges.
+    pub gateways: BTreeSet<(String, Ipv4Addr)>,
+    /// MTU of the path to other nodes, in bytes; 0 when it is unknown.
     pub underlay_mtu: u32,
+    /// Whether no device holds the address by which other nodes know this one, as with a cloud's public address.
+    pub behind_nat: bool,
     /// Index of the WireGuard device, while that is up: `seal` makes it.
     pub wireguard: Option<u32>,
     /// What bridges do with IP packets between their ports.
@@ -201,7 +205,7 @@ pub struct Tunnel {
     pub identifier: u32,
     /// UDP port.
     pub port: u16,
-    /// Address of this host.
+    /// Source address. Unspecified lets the kernel choose it by route.
     pub local: Ipv4Addr,
     /// Its own link address.
     pub address: Mac,
@@ -281,10 +285,19 @@ pub struct Rule {
     pub preference: u32,
     /// Only for packets from this device.
     pub from: Option<String>,
-    /// Only for packets with this mark in the bits of `ours::MARK_MASK`.
-    pub mark: Option<u32>,
+    /// Only for packets with this mark.
+    pub mark: Option<MarkMatch>,
     /// What it does.
     pub step: RuleStep,
+}
+
+/// The `fwmark VALUE/MASK` selector of a routing rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MarkMatch {
+    /// The required value of the masked bits.
+    pub value: u32,
+    /// The bits that are compared.
+    pub mask: u32,
 }
 
 /// What a rule does.
@@ -333,6 +346,8 @@ pub enum Op {
     SetSysctl(String, String),
     /// Sets a port of a bridge.
     SetPort(String, Port),
+    /// Deletes a bridge that the Engine left behind.
+    RemoveBridge(String),
     /// Gives a bridge the address from which the node asks for tasks in IPv6.
     AddAsking(String),
     /// Takes it away.

@@ -213,7 +213,7 @@ impl NodeNetwork {
         Told {
             problems: self.problems(),
             lacks: self.lacks(),
-            mended: self.kept.borrow().mended.clone(),
+            mended: [&self.kept.borrow().mended[..], &self.sealed.borrow().repairs].concat(),
             in_firewalls: self.firewalls.borrow().kept.clone(),
             sealed_by: self.sealed.borrow().means,
         }

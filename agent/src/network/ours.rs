@@ -46,8 +46,15 @@ pub const RULE_END: u32 = 17_908;
 /// From which the node asks for tasks on its bridges in IPv6. The kernel would make an address of its own for that, and
 /// look for others with the same for a second or two.
 pub const ASKING: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x5348);
-/// Bits of a packet's mark that name the node through which a connection entered.
-pub const MARK_MASK: u32 = 0x7fff_0000;
+/// Set in every mark that Shoal writes, so that none equals a small mark of another program.
+pub const MARK_FLAG: u32 = 0x8000_0000;
+/// The bits that hold the number of the node through which a connection entered, least significant first. They avoid
+/// the bits of Tailscale (`0xff0000`), kube-proxy (`0xc000`) and wg-quick (`0xca6c`). Numbers below 128 fit the top byte.
+const MARK_NUMBER_BITS: [u32; 15] = [24, 25, 26, 27, 28, 29, 30, 0, 1, 4, 7, 12, 8, 10, 13];
+/// All bits of a mark that Shoal uses. Marks never leave the node.
+pub const MARK_MASK: u32 = 0xff00_3593;
+/// The bits in which release 0.1.0 stored the node number.
+pub const LEGACY_MARK_MASK: u32 = 0x7fff_0000;
 /// What VXLAN over IPv4 adds to a packet: outer Ethernet, IP, UDP and VXLAN headers.
 pub const ENCAPSULATION: u32 = 50;
 /// What WireGuard over IPv4 adds to a packet: outer IP and UDP headers, its own header and the seal.
@@ -56,7 +63,18 @@ pub const SEALING: u32 = 60;
 /// The mark of connections that entered through the node with this overlay number.
 #[must_use]
 pub fn mark(number: OverlayNumber) -> u32 {
-    (u32::from(number.get()) << 16) & MARK_MASK
+    let number = u32::from(number.get());
+    let bits = MARK_NUMBER_BITS.iter().enumerate();
+    bits.fold(MARK_FLAG, |mark, (from, to)| mark | (number >> from & 1) << to)
+}
+
+/// Converts a mark written by release 0.1.0. Returns `None` for any other mark.
+#[must_use]
+pub fn upgraded_mark(legacy: u32) -> Option<u32> {
+    let number = u16::try_from(legacy >> 16)
+        .ok()
+        .filter(|_| legacy & !LEGACY_MARK_MASK == 0)?;
+    OverlayNumber::new(number).ok().map(mark)
 }
 
 /// The routing table that leads to the node with this overlay number through that tunnel.
@@ -110,7 +128,14 @@ mod tests {
     #[test]
     fn every_number_has_a_mark_of_its_own() {
         let mark = |number| mark(OverlayNumber::new(number).expect("in range"));
-        assert_eq!(mark(1), 0x0001_0000);
+        let marks: std::collections::BTreeSet<u32> = (1..=OVERLAY_NUMBER_MAX).map(mark).collect();
+        assert_eq!(marks.len(), usize::from(OVERLAY_NUMBER_MAX));
+        let (tailscale, kube_proxy, wg_quick) = (0x00ff_0000, 0xc000, 0xca6c);
+        assert!(
+            marks
+                .iter()
+                .all(|mark| mark & (tailscale | kube_proxy | wg_quick) == 0)
+        );
         assert_eq!(mark(OVERLAY_NUMBER_MAX), MARK_MASK);
     }
 }

@@ -144,7 +144,9 @@ pub(super) fn local(view: &View, ports: usize) -> Local {
     });
     Local {
         bridges: bridges.collect(),
+        gateways: BTreeSet::new(),
         underlay_mtu: 1_500,
+        behind_nat: false,
         wireguard: Some(7),
         bridging: Bridging::Plain,
         resolver: None,

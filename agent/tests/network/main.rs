@@ -8,6 +8,7 @@ mod dual_beside;
 mod dual_sealed;
 mod engine_rules;
 mod features;
+mod hosts;
 mod keep;
 mod mend;
 mod names;

@@ -85,6 +85,27 @@ fn a_device_that_somebody_removes_is_made_again_with_its_port() {
 }
 
 #[test]
+fn a_repair_of_the_wireguard_device_is_reported() {
+    let bed = Bed::new("reported", Bridging::Plain);
+    let _ended = Ended(&bed);
+    let repaired = |before: Option<Wish>| {
+        bed.nodes[0].within(async || {
+            let kernel = Linux::open_with(place(&bed, 0)).expect("netlink");
+            kernel.seal(Some(&wish(0)), before.as_ref()).await.repaired
+        })
+    };
+    assert_eq!(repaired(None), None, "the first setup is no repair");
+    assert_eq!(repaired(Some(wish(0))), None);
+    for (damage, object) in [
+        ("ip address flush dev shlwg", "address of shlwg"),
+        ("ip link delete shlwg", "device shlwg"),
+    ] {
+        bed.nodes[0].run(damage);
+        assert_eq!(repaired(Some(wish(0))).as_deref(), Some(object));
+    }
+}
+
+#[test]
 fn a_program_that_hangs_is_ended_and_followed_by_another() {
     let bed = Bed::new("hung", Bridging::Plain);
     let _ended = Ended(&bed);

@@ -13,10 +13,13 @@ use rtnetlink::sys::{Socket, SocketAddr};
 
 use super::raw::{HEADERS, attribute, messages, write};
 use super::{Ended, Led};
-use crate::network::side::Family;
+use crate::network::ours::upgraded_mark;
+use crate::network::side::{Block, Family};
 
 /// Subsystem of connection tracking in the upper byte of a message's type.
 const SUBSYSTEM: u16 = 1;
+/// Without `NLM_F_CREATE`, updates an existing connection.
+const UPDATE: u16 = SUBSYSTEM << 8;
 const GET: u16 = SUBSYSTEM << 8 | 1;
 const DELETE: u16 = SUBSYSTEM << 8 | 2;
 const DONE: u16 = 3;
@@ -30,6 +33,8 @@ const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const NUMBER: u16 = 12;
 const ZONE: u16 = 18;
+/// `CTA_MARK`, in network byte order.
+const MARK: u16 = 8;
 /// Attributes of a tuple, and below them.
 const ADDRESSES: u16 = 1;
 const PROTOCOL: u16 = 2;
@@ -80,6 +85,25 @@ pub(super) fn count(led: &Led) -> io::Result<usize> {
     let mut count = 0;
     each(&led.to, |tracked| {
         count += usize::from(tracked.is_led(led));
+        Ok(())
+    })?;
+    Ok(count)
+}
+
+/// Rewrites the marks of release 0.1.0 on connections to these subnets, so that they survive an upgrade. Returns how
+/// many there were. Blocks.
+pub(super) fn upgrade_marks(subnets: &BTreeSet<Block>) -> io::Result<usize> {
+    let (listing, updating) = (open()?, open()?);
+    let mut count = 0;
+    listing.send(&request((GET, ANY), DUMP, &[]), 0)?;
+    list(&listing, |tracked| {
+        let is_to_task = || subnets.iter().any(|subnet| subnet.contains(tracked.answers));
+        if let Some(mark) = tracked.mark().and_then(upgraded_mark).filter(|_| is_to_task()) {
+            count += 1;
+            let mut attributes = name(tracked.attributes);
+            write(&mut attributes, MARK, &mark.to_be_bytes());
+            updating.send(&request((UPDATE, family(tracked.answers)), 0, &attributes), 0)?;
+        }
         Ok(())
     })?;
     Ok(count)
@@ -193,6 +217,13 @@ impl<'a> Tracked<'a> {
         led.to.contains(&self.answers)
             && self.state().is_some_and(|state| ALIVE.contains(&state))
             && !(within(self.caller) && within(self.called))
+    }
+
+    fn mark(&self) -> Option<u32> {
+        attribute(self.attributes, MARK)?
+            .try_into()
+            .ok()
+            .map(u32::from_be_bytes)
     }
 
     /// Of a TCP connection.

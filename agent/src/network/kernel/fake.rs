@@ -12,6 +12,7 @@ use super::{Ended, Kernel, KernelError, Led, Sight};
 use crate::network::features::Feature;
 use crate::network::model::{Found, Lane, Local, Op, Rule, Up};
 use crate::network::settings::{sysctls, sysctls6};
+use crate::network::side::Block;
 use crate::network::table::{Change, FoundRuleset};
 use crate::network::{beside, wireguard};
 
@@ -105,6 +106,10 @@ impl Kernel for FakeKernel {
         Ok(ended.aside.len() + ended.gone.len())
     }
 
+    async fn upgrade_marks(&self, _subnets: &BTreeSet<Block>) -> Result<usize, KernelError> {
+        Ok(0)
+    }
+
     async fn count_connections(&self, _led: &Led) -> Result<usize, KernelError> {
         Ok(0)
     }
@@ -133,6 +138,7 @@ impl Kernel for FakeKernel {
         wireguard::State {
             means: wish.filter(|_| !refused).map(|_| wireguard::Means::Kernel),
             problem: refused.then(|| "refused".to_owned()),
+            repaired: None,
         }
     }
 
@@ -211,7 +217,9 @@ fn check(found: &Found, op: &Op) -> Result<(), KernelError> {
             let ports: BTreeSet<_> = found.local.bridges.values().flatten().collect();
             need(ports.contains(port), "the port")
         }
-        Op::AddAsking(bridge) => need(found.local.bridges.contains_key(bridge), "the bridge"),
+        Op::AddAsking(bridge) | Op::RemoveBridge(bridge) => {
+            need(found.local.bridges.contains_key(bridge), "the bridge")
+        }
         Op::RemoveAsking(bridge) => need(found.asking.contains(bridge), "the address"),
         Op::AddProxy(proxy) => need(
             found.local.bridges.contains_key(&proxy.bridge) && !found.proxies.contains(proxy),

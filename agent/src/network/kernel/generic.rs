@@ -21,6 +21,9 @@ use shoal_proto::tunnel_key::TunnelKey;
 use crate::network::ours::WIREGUARD_DEVICE;
 use crate::network::wireguard::{Change, Peer, Seen, SeenPeer};
 
+/// Maximum number of peers in one message. A netlink attribute holds at most 64 KiB, and a peer takes about 100 bytes.
+const PEERS_PER_MESSAGE: usize = 256;
+
 /// The kernel's WireGuard.
 pub(super) struct Generic {
     socket: Socket,
@@ -70,8 +73,10 @@ impl Generic {
     /// # Errors
     /// When it refuses.
     pub(super) fn set(&self, change: &Change) -> io::Result<()> {
-        let message = self.message(WireguardCmd::SetDevice, attributes(change));
-        self.ask(message, NLM_F_ACK).map(drop)
+        for attributes in batches(change) {
+            self.ask(self.message(WireguardCmd::SetDevice, attributes), NLM_F_ACK)?;
+        }
+        Ok(())
     }
 
     fn message(&self, cmd: WireguardCmd, more: Vec<WireguardAttribute>) -> GenlMessage<WireguardMessage> {
@@ -112,7 +117,8 @@ impl Generic {
     }
 }
 
-fn attributes(change: &Change) -> Vec<WireguardAttribute> {
+/// Returns the attributes of each message that a change needs, in order.
+fn batches(change: &Change) -> Vec<Vec<WireguardAttribute>> {
     let key = change.key.as_ref();
     let key = key.map(|key| WireguardAttribute::PrivateKey(*key.secret_bytes()));
     let port = change.port.map(WireguardAttribute::ListenPort);
@@ -124,8 +130,14 @@ fn attributes(change: &Change) -> Vec<WireguardAttribute> {
     });
     let put = change.put.iter().map(|(key, peer)| put(*key, peer));
     let peers: Vec<_> = removed.chain(put).collect();
-    let peers = (!peers.is_empty()).then_some(WireguardAttribute::Peers(peers));
-    key.into_iter().chain(port).chain(peers).collect()
+    let device: Vec<_> = key.into_iter().chain(port).collect();
+    let peers = peers
+        .chunks(PEERS_PER_MESSAGE)
+        .map(|peers| vec![WireguardAttribute::Peers(peers.to_vec())]);
+    std::iter::once(device)
+        .filter(|device| !device.is_empty())
+        .chain(peers)
+        .collect()
 }
 
 fn put(key: TunnelKey, peer: &Peer) -> WireguardPeer {
@@ -190,8 +202,10 @@ fn allowed_ip(attributes: &[WireguardAllowedIpAttr]) -> Option<(IpAddr, u8)> {
 #[cfg(test)]
 mod tests {
     use netlink_packet_wireguard::{WireguardAttribute, WireguardPeerAttribute, WireguardPeerFlags};
+    use rtnetlink::packet_core::Emitable as _;
+    use shoal_proto::tunnel_key::TunnelKey;
 
-    use super::{attributes, read};
+    use super::{batches, read};
     use crate::network::wireguard::change;
     use crate::network::wireguard::settings::tests::{key, seen, wish};
     use crate::network::wireguard::{Change, Seen};
@@ -200,7 +214,7 @@ mod tests {
     fn what_is_said_to_the_kernel_is_what_it_says_of_itself_afterwards() {
         let wish = wish(&[1, 2]);
         let said = change(&wish, &Seen::default(), None).expect("all of it");
-        let mut told = attributes(&said);
+        let mut told = batches(&said).concat();
         // It tells the public key where it was given the private one.
         told.push(WireguardAttribute::PublicKey(*wish.key.public().as_bytes()));
         let mut is = Seen::default();
@@ -209,12 +223,32 @@ mod tests {
     }
 
     #[test]
+    fn thousands_of_peers_are_split_into_attributes_that_fit_netlink() {
+        let mut wish = wish(&[1]);
+        let peer = wish.peers[&key(1)];
+        for number in 0..2_000_u16 {
+            let mut bytes = [7; 32];
+            bytes[..2].copy_from_slice(&number.to_be_bytes());
+            wish.peers.insert(TunnelKey::from_bytes(bytes).unwrap(), peer);
+        }
+        let attributes = batches(&change(&wish, &Seen::default(), None).unwrap()).concat();
+        assert!(
+            attributes
+                .iter()
+                .all(|attribute| attribute.buffer_len() <= usize::from(u16::MAX))
+        );
+        let mut configured = Seen::default();
+        read(&mut configured, &attributes);
+        assert_eq!(configured.peers, seen(&wish).peers);
+    }
+
+    #[test]
     fn one_that_goes_is_named_with_the_flag_that_removes_it() {
         let change = Change {
             removed: vec![key(3)],
             ..Change::default()
         };
-        let [WireguardAttribute::Peers(peers)] = &attributes(&change)[..] else {
+        let [WireguardAttribute::Peers(peers)] = &batches(&change).concat()[..] else {
             panic!("peers alone");
         };
         let flag = WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe);

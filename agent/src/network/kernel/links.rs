@@ -1,6 +1,7 @@
 //! Devices as netlink messages, and back: the tunnel, our bridges and their ports. Nothing is sent from here.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use rtnetlink::packet_route::link::{
     InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVxlan, LinkAttribute, LinkFlags,
@@ -224,7 +225,8 @@ fn read_tunnel(message: &LinkMessage) -> Option<Tunnel> {
     Some(Tunnel {
         identifier: identifier?,
         port: port?,
-        local: local?,
+        // The kernel omits an unspecified address.
+        local: local.unwrap_or(Ipv4Addr::UNSPECIFIED),
         address: address?,
         over,
     })

@@ -19,6 +19,7 @@ use rustix::io::Errno;
 use tokio::sync::mpsc;
 
 use super::links;
+use super::looking::underlay_mtu;
 use super::messages::{self, Devices};
 use super::program::Program;
 use super::tables::OwnRuns;
@@ -27,6 +28,7 @@ use crate::network::dns::{RESOLV_CONF, engine_resolver};
 use crate::network::features::Feature;
 use crate::network::model::{Found, Lane, Local, Memory, Op};
 use crate::network::settings::{sysctls, sysctls6};
+use crate::network::side::Block;
 use crate::network::{beside, wireguard};
 
 /// The kernel of the network namespace in which the agent runs.
@@ -197,6 +199,7 @@ impl Linux {
                 return self.change(message, 0, &what).await;
             }
             Op::RemoveDevice(lane) => return self.remove_tunnel(*lane, &what).await,
+            Op::RemoveBridge(bridge) => return self.remove_link(self.bridge(bridge).await?, &what).await,
             Op::AddRoute(route) | Op::RemoveRoute(route) => route.lane,
             Op::SetMtu(lane, _) | Op::RaiseDevice(lane) => *lane,
             Op::AddAddress(lane, _) | Op::RemoveAddress(lane, _) => *lane,
@@ -278,17 +281,20 @@ impl Kernel for Linux {
         let links = self.links().await?;
         let devices = links.devices.iter();
         *self.known() = devices.map(|(lane, (index, _))| (*lane, *index)).collect();
-        let before = std::mem::replace(&mut *self.bridges(), links.indexes);
+        let before = std::mem::replace(&mut *self.bridges(), links.indexes.clone());
         // What lay on a bridge went with it, also where another has its name by now.
         let same = |bridge: &String| before.get(bridge) == self.bridges().get(bridge);
         found.proxies.retain(|proxy| same(&proxy.bridge));
         found.asking.retain(same);
         let addresses = self.addresses().await?;
         let holder = host.and_then(|host| addresses.holders.get(&IpAddr::V4(host)));
-        let underlay_mtu = holder.and_then(|index| links.mtus.get(index));
+        let gateways = addresses.ipv4.iter();
+        let gateways = gateways.filter_map(|(index, address)| Some((self.bridge_at(*index)?, *address)));
         found.local = Local {
+            gateways: gateways.collect(),
+            underlay_mtu: underlay_mtu(&links, holder.copied()),
+            behind_nat: host.is_some() && holder.is_none(),
             bridges: links.bridges,
-            underlay_mtu: underlay_mtu.copied().unwrap_or_default(),
             wireguard: links.wireguard,
             bridging: sysctl::bridging()?,
             resolver: Some(engine_resolver(Path::new(RESOLV_CONF))),
@@ -328,6 +334,11 @@ impl Kernel for Linux {
     async fn end_connections(&self, ended: &Ended) -> Result<usize, KernelError> {
         let ended = ended.clone();
         connections(move || conntrack::end(&ended)).await
+    }
+
+    async fn upgrade_marks(&self, subnets: &BTreeSet<Block>) -> Result<usize, KernelError> {
+        let subnets = subnets.clone();
+        connections(move || conntrack::upgrade_marks(&subnets)).await
     }
 
     async fn count_connections(&self, led: &Led) -> Result<usize, KernelError> {

@@ -1,7 +1,7 @@
 //! Reads what the kernel holds of ours, and what matters to us of others, by netlink. It changes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use rtnetlink::packet_route::address::AddressMessage;
 use rtnetlink::packet_route::link::LinkMessage;
@@ -9,10 +9,12 @@ use rtnetlink::packet_route::neighbour::NeighbourMessage;
 use rtnetlink::packet_route::route::RouteMessage;
 use rtnetlink::packet_route::rule::RuleMessage;
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
+use shoal_daemon::routes;
 
 use super::links::Links;
 use super::linux::{Linux, is_lacking};
 use super::{KernelError, messages, sysctl};
+use crate::network::desired::USUAL_MTU;
 use crate::network::model::{Found, Interface, Lane, Proxy};
 use crate::network::settings::{FORWARDING, accept_ra};
 use crate::network::side::Family;
@@ -26,6 +28,22 @@ pub(super) struct Addresses {
     pub(super) asking: BTreeSet<u32>,
     /// Index of the device that holds each of the others.
     pub(super) holders: BTreeMap<IpAddr, u32>,
+    /// Every IPv4 address with the index of its device. Two devices can hold the same address.
+    pub(super) ipv4: Vec<(u32, Ipv4Addr)>,
+}
+
+/// Returns the MTU of the device that holds the node's address, or 0 if it is unknown. Behind NAT there is no such
+/// device. The default route's device counts then, without jumbo frames, which NAT gateways rarely pass.
+pub(super) fn underlay_mtu(links: &Links, holder: Option<u32>) -> u32 {
+    let mtu = |index: u32| links.mtus.get(&index).copied();
+    let of_default_route = || {
+        let table = std::fs::read_to_string("/proc/thread-self/net/route").ok()?;
+        let defaults = routes::lines(&table).filter(|route| route.mask.is_unspecified());
+        let device = defaults.min_by_key(|route| route.metric)?.device;
+        let (index, _) = links.names.iter().find(|(_, name)| *name == device)?;
+        Some(mtu(*index)?.min(USUAL_MTU))
+    };
+    holder.map_or_else(of_default_route, mtu).unwrap_or_default()
 }
 
 impl Linux {
@@ -55,6 +73,9 @@ impl Linux {
                 }
                 continue;
             };
+            if let IpAddr::V4(address) = interface.address {
+                found.ipv4.push((index, address));
+            }
             match messages::lane_of(&devices, index) {
                 Some(lane) => drop(found.of_lanes.insert((lane, interface))),
                 None => drop(found.holders.insert(interface.address, index)),

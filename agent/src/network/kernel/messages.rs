@@ -13,8 +13,8 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use crate::network::model::{Interface, Lane, Mac, Route, Rule, RuleStep, Way};
-use crate::network::ours::{self, MARK_MASK, ROUTE_PROTOCOL};
+use crate::network::model::{Interface, Lane, Mac, MarkMatch, Route, Rule, RuleStep, Way};
+use crate::network::ours::{self, ROUTE_PROTOCOL};
 use crate::network::side::Family;
 
 /// Indexes of the tunnels' devices, as far as they are there.
@@ -268,7 +268,10 @@ pub(super) fn rule(rule: &Rule) -> RuleMessage {
         RuleAttribute::Protocol(RouteProtocol::from(ROUTE_PROTOCOL)),
     ];
     if let Some(mark) = rule.mark {
-        let mark = [RuleAttribute::FwMark(mark), RuleAttribute::FwMask(MARK_MASK)];
+        let mark = [
+            RuleAttribute::FwMark(mark.value),
+            RuleAttribute::FwMask(mark.mask),
+        ];
         message.attributes.extend(mark);
     }
     let from = rule.from.clone().map(RuleAttribute::Iifname);
@@ -303,8 +306,7 @@ pub(super) fn read_rule(message: &RuleMessage) -> Option<Rule> {
             _ => {}
         }
     }
-    let masked = mask.is_none_or(|mask| mask == MARK_MASK);
-    if protocol != ROUTE_PROTOCOL || !ours::RULES.contains(&preference) || !masked {
+    if protocol != ROUTE_PROTOCOL || !ours::RULES.contains(&preference) {
         return None;
     }
     let step = match message.header.action {
@@ -316,7 +318,7 @@ pub(super) fn read_rule(message: &RuleMessage) -> Option<Rule> {
         family: read_family(message.header.family)?,
         preference,
         from,
-        mark: mask.map(|_| mark),
+        mark: mask.map(|mask| MarkMatch { value: mark, mask }),
         step,
     })
 }

@@ -8,7 +8,7 @@ use super::{
     Devices, address as address_of, neighbour, proxy, read_address, read_neighbour, read_proxy, read_route,
     read_rule, route, rule,
 };
-use crate::network::model::{Interface, Lane, Route, Rule, RuleStep, Way};
+use crate::network::model::{Interface, Lane, MarkMatch, Route, Rule, RuleStep, Way};
 use crate::network::ours;
 use crate::network::side::{Block, Family};
 
@@ -35,7 +35,10 @@ fn samples() -> Vec<Rule> {
     };
     let node = Rule {
         preference: ours::RULE_OPEN_NODE,
-        mark: Some(ours::mark(number())),
+        mark: Some(MarkMatch {
+            value: ours::mark(number()),
+            mask: ours::MARK_MASK,
+        }),
         step: RuleStep::Table(ours::routing_table(Lane::Sealed, number())),
         ..plain.clone()
     };

@@ -183,6 +183,12 @@ pub trait Kernel: Send + Sync {
     /// When it does not say which there are.
     async fn end_connections(&self, ended: &Ended) -> Result<usize, KernelError>;
 
+    /// Converts the marks that release 0.1.0 left on connections to these subnets. Returns how many there were.
+    ///
+    /// # Errors
+    /// When the connections cannot be listed.
+    async fn upgrade_marks(&self, subnets: &BTreeSet<Block>) -> Result<usize, KernelError>;
+
     /// Counts TCP connections that lead to tasks through published ports.
     ///
     /// # Errors

@@ -13,6 +13,7 @@ use shoal_proto::service::Protocol;
 
 use super::generic::Generic;
 use super::linux::{Linux, lacks};
+use super::looking::underlay_mtu;
 use super::program::{ProgramError, TUN};
 use super::{KernelError, links, messages};
 use crate::network::desired::wireguard_mtu;
@@ -62,16 +63,19 @@ struct There {
 impl Linux {
     /// Makes it so. Where that fails nothing goes out.
     pub(super) async fn sealed(&self, wish: Option<&Wish>, before: Option<&Wish>) -> State {
+        let mut drift = None;
         let done = match wish {
-            Some(wish) => self.seal_with(wish, before).await.map(Some),
+            Some(wish) => self.seal_with(wish, before, &mut drift).await.map(Some),
             None => self.unseal().await.map(|()| None),
         };
-        match done {
-            Ok(means) => State { means, problem: None },
-            Err(error) => State {
-                means: None,
-                problem: Some(format!("encrypted networks: {}", words(&error))),
-            },
+        State {
+            means: done.as_ref().ok().copied().flatten(),
+            problem: done
+                .err()
+                .map(|error| format!("encrypted networks: {}", words(&error))),
+            repaired: drift
+                .filter(|_| wish == before)
+                .map(|part| format!("{part} {WIREGUARD_DEVICE}")),
         }
     }
 
@@ -85,12 +89,22 @@ impl Linux {
         Ok(self.remove_link(there.index, what).await?)
     }
 
-    async fn seal_with(&self, wish: &Wish, before: Option<&Wish>) -> Result<Means, SealError> {
+    /// Configures the device. Sets `drift` to the first part that differed from `wish`, also on failure.
+    async fn seal_with(
+        &self,
+        wish: &Wish,
+        before: Option<&Wish>,
+        drift: &mut Option<&str>,
+    ) -> Result<Means, SealError> {
         let mut there = self.wireguard().await?;
+        if there.as_ref().is_none_or(|there| !there.up) {
+            *drift = Some("device");
+        }
         if there.as_ref().is_some_and(|there| there.means == Means::Program)
             && ask(&self.program.socket, None).await.is_err()
         {
             // Whoever held it is hung or gone.
+            drift.get_or_insert("userspace WireGuard process of");
             self.unseal().await?;
             there = None;
         }
@@ -102,6 +116,7 @@ impl Linux {
         let means = there.means;
         let before = before.filter(|_| there.up);
         if let Some(change) = change(wish, &seen, before) {
+            drift.get_or_insert("keys and peers of");
             let done = self.settings(means, Some(change)).await;
             if done.is_err() && means == Means::Program {
                 // It would say from now on that it is as it was told to be.
@@ -109,7 +124,7 @@ impl Linux {
             }
             done?;
         }
-        self.raise(&there, wish).await?;
+        self.raise(&there, wish, drift).await?;
         Ok(means)
     }
 
@@ -171,7 +186,7 @@ impl Linux {
     }
 
     /// Address, largest packet, up.
-    async fn raise(&self, there: &There, wish: &Wish) -> Result<(), SealError> {
+    async fn raise(&self, there: &There, wish: &Wish, drift: &mut Option<&str>) -> Result<(), SealError> {
         let mtu = wireguard_mtu(self.underlay_mtu(wish.host).await?);
         if there.mtu != mtu {
             let message = Message::SetLink(links::sized(there.index, mtu));
@@ -185,6 +200,7 @@ impl Linux {
                 .await?;
         }
         if !addresses.contains(&wish.address) {
+            drift.get_or_insert("address of");
             let message = Message::NewAddress(messages::address(there.index, wish.address));
             let flags = NLM_F_CREATE | NLM_F_EXCL;
             self.change(message, flags, "the wireguard device's address")
@@ -201,10 +217,7 @@ impl Linux {
         let links = self.links().await?;
         let addresses = self.addresses().await?;
         let holder = addresses.holders.get(&host.into());
-        Ok(holder
-            .and_then(|index| links.mtus.get(index))
-            .copied()
-            .unwrap_or_default())
+        Ok(underlay_mtu(&links, holder.copied()))
     }
 
     async fn wireguard(&self) -> Result<Option<There>, KernelError> {

@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 use super::{Keyring, Means, Peer, State, Wish};
 use crate::clock;
 use crate::network::kernel::Kernel;
+use crate::network::mended::{Mended, record_repair};
 use crate::network::model::Interface;
 use crate::network::view::{self, View};
 
@@ -41,6 +42,8 @@ pub struct Told {
     pub means: Option<Means>,
     /// Why nothing can be sealed.
     pub problem: Option<String>,
+    /// Recent repairs of the WireGuard device, oldest first.
+    pub repairs: Vec<Mended>,
     /// Nothing of it is left.
     pub cleared: bool,
 }
@@ -133,22 +136,29 @@ impl Work {
             Shown::View(view) if view::seals(view) => self.wish(view),
             Shown::View(_) | Shown::Clear => return Some(self.end().await),
         };
-        let State { means, problem } = match wish {
+        let State {
+            means,
+            problem,
+            repaired,
+        } = match wish {
             Ok(wish) => {
                 let state = self.kernel.seal(Some(&wish), self.before.as_ref()).await;
                 self.before = state.problem.is_none().then_some(wish);
                 state
             }
             Err(problem) => State {
-                means: None,
                 problem: Some(problem),
+                ..State::default()
             },
         };
+        let mut repairs = self.told.borrow().repairs.clone();
+        record_repair(&mut repairs, repaired.unwrap_or_default());
         Some(Told {
             // It stays while nothing can be sealed: the others would have to meet this node anew for every hitch.
             key: self.keys.as_ref().map(Keyring::newest),
             means,
             problem,
+            repairs,
             cleared: false,
         })
     }
@@ -166,6 +176,7 @@ impl Work {
         Told {
             key: None,
             means: None,
+            repairs: Vec::new(),
             cleared: problem.is_none(),
             problem,
         }

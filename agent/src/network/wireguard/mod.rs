@@ -76,6 +76,8 @@ pub struct State {
     pub means: Option<Means>,
     /// Why nobody does, or not as it should be.
     pub problem: Option<String>,
+    /// The object that had to be repaired although the desired state had not changed.
+    pub repaired: Option<String>,
 }
 
 /// Where the program that seals is found.

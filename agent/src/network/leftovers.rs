@@ -1,0 +1,49 @@
+//! Finds state that the desired state does not cover: bridges that the Engine left behind, and the connection marks of
+//! release 0.1.0. Pure.
+
+use std::collections::BTreeSet;
+
+use super::model::{Local, Op};
+use super::ours::{self, LEGACY_MARK_MASK};
+use super::side::{Block, Side};
+use super::view::View;
+
+/// Returns steps that delete stale bridges. With no view, the node is leaving and every empty bridge is stale.
+///
+/// The Engine leaves a bridge behind when creating its network fails halfway, and it never deletes a bridge that it found
+/// already there. The bridge keeps its route, which captures the traffic of the next network with that subnet. Other
+/// unknown bridges stay, because the Engine keeps an unused network for a while and may use it again.
+pub(super) fn stale_bridges(view: Option<&View>, local: &Local) -> Vec<Op> {
+    let is_stale = |bridge: &String| {
+        view.is_none_or(|view| {
+            let mut gateways = local.gateways.iter().filter(|(name, _)| name == bridge);
+            gateways.any(|(_, gateway)| {
+                let mut networks = view.networks.iter();
+                let owner = networks.find(|(_, network)| network.subnet.contains(*gateway));
+                let owner = owner.map(|(id, _)| ours::bridge(*id));
+                owner.is_some_and(|owner| owner != *bridge && local.bridges.contains_key(&owner))
+            })
+        })
+    };
+    let stale = local
+        .bridges
+        .iter()
+        .filter(|(bridge, ports)| ports.is_empty() && is_stale(bridge));
+    stale
+        .map(|(bridge, _)| Op::RemoveBridge(bridge.clone()))
+        .collect()
+}
+
+/// Returns the subnets whose connections need new marks, if these steps replace the routing rules of release 0.1.0.
+pub(super) fn subnets_with_legacy_marks(view: &View, steps: &[Op]) -> Option<BTreeSet<Block>> {
+    let is_upgrade = steps.iter().any(
+        |step| matches!(step, Op::RemoveRule(rule) if rule.mark.is_some_and(|mark| mark.mask == LEGACY_MARK_MASK)),
+    );
+    let subnets = view.networks.values().flat_map(|network| {
+        let sides = [Some(Side::V4), network.prefix.map(Side::V6)]
+            .into_iter()
+            .flatten();
+        sides.map(|side| side.block(network.subnet))
+    });
+    is_upgrade.then(|| subnets.collect())
+}

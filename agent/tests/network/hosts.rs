@@ -1,0 +1,129 @@
+//! Hosts that differ from a plain one: behind NAT, with a VPN's routing rules, upgraded in place, or with leftover bridges.
+
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::Duration;
+
+use shoal_agent::network::keeper::{Keeper, Wish};
+use shoal_agent::network::kernel::linux::Linux;
+use shoal_agent::network::model::Bridging;
+use shoal_agent::network::view::View;
+use shoal_proto::overlay::OverlayNumber;
+
+use crate::alone::{alone, run};
+use crate::keep::{PACE, keep};
+use crate::packets::{Bed, ask, cluster};
+use crate::sample::{host, mend_at, node, view};
+
+const READY: [&str; 1] = ["task2"];
+const PUBLISHED: &str = "10.99.0.11:8001";
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[test]
+fn a_node_behind_one_to_one_nat_joins_the_overlay() {
+    let bed = Bed::new("nat", Bridging::Plain);
+    let public = [10, 99, 0, 112].into();
+    bed.switch.run(
+        "sysctl -qw net.ipv4.ip_forward=1 net.bridge.bridge-nf-call-iptables=0
+         sysctl -qw net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.switch.send_redirects=0
+         ip addr add 10.99.0.1/24 dev switch && ip addr add 10.99.0.112/32 dev switch
+         nft 'table ip cloud {
+             chain inbound { type nat hook prerouting priority -100; ip daddr 10.99.0.112 dnat to 10.99.0.12; }
+             chain outbound { type nat hook postrouting priority 100; ip saddr 10.99.0.12 snat to 10.99.0.112; }
+         }'",
+    );
+    bed.nodes[1].run(
+        "ip link set eth0 mtu 1460 && ip route add default via 10.99.0.1 && ip route add 10.99.0.11 via 10.99.0.1",
+    );
+    for (index, space) in bed.nodes.iter().enumerate() {
+        let mut view = cluster(index, &READY);
+        view.peers.get_mut(&node(2)).expect("a peer").host = public;
+        let host = view.this().expect("a member").host;
+        space.within(async || mend_at(&Linux::open().expect("netlink"), &view, host).await);
+    }
+    ask(&bed.containers["caller1"], "10.128.16.102").expect("to the node behind NAT");
+    ask(&bed.containers["caller2"], "10.128.16.101").expect("from the node behind NAT");
+    let tunnel = bed.nodes[1].run("ip link show shlvx");
+    assert!(tunnel.contains("mtu 1410"), "{tunnel}");
+}
+
+#[test]
+fn replies_to_node_8_bypass_the_routing_rules_of_tailscale() {
+    let bed = Bed::new("tailscale", Bridging::Plain);
+    bed.nodes[1].run(
+        "ip rule add pref 5210 fwmark 0x80000/0xff0000 lookup main
+         ip rule add pref 5250 fwmark 0x80000/0xff0000 unreachable",
+    );
+    bed.settle_as(&READY, |index, ready| -> View {
+        let mut view = cluster(index, ready);
+        view.peers.get_mut(&node(1)).expect("a peer").number = OverlayNumber::new(8).expect("in range");
+        view
+    });
+    ask(&bed.client, PUBLISHED).expect("the reply returns through node 8");
+}
+
+/// Replaces the second node's marks and mark rules with those of release 0.1.0.
+const DOWNGRADE: &str = "set -e
+    ip rule del pref 17900; ip rule add pref 17900 fwmark 0/0x7fff0000 goto 17908 protocol 171
+    ip rule del pref 17904; ip rule add pref 17904 fwmark 0x10000/0x7fff0000 lookup 1397227521 protocol 171
+    nft 'flush map ip shoal entries; add element ip shoal entries { 02:5e:00:00:00:01 : 0x10000 }'
+    nft 'insert rule ip shoal guard ct direction reply meta mark set ct mark & 0x7fff0000'";
+
+#[test]
+fn an_upgrade_replaces_the_old_marks_and_keeps_connections_open() {
+    let mut bed = Bed::new("upgrade", Bridging::Plain);
+    bed.tasks.clear();
+    bed.settle(&READY);
+    bed.nodes[1].run(DOWNGRADE);
+    let listener =
+        bed.containers["task2"].within(async || TcpListener::bind("0.0.0.0:80").expect("a free port"));
+    let entry = PUBLISHED.parse().expect("an address");
+    let client = bed
+        .client
+        .within(async || TcpStream::connect_timeout(&entry, PATIENCE));
+    let mut client = client.expect("old and new nodes interoperate");
+    let (mut server, _) = listener.accept().expect("a connection");
+    bed.nodes[1].within(async || {
+        let (keeper, _task) = Keeper::start(Arc::new(Linux::open().expect("netlink")), PACE);
+        keep(&keeper, &cluster(1, &READY), 1).await;
+    });
+    let state = bed.nodes[1].run("ip rule; nft list table ip shoal; cat /proc/net/nf_conntrack");
+    assert!(
+        !state.contains("0x7fff0000") && !state.contains("mark=65536 "),
+        "{state}"
+    );
+    // The server writes first, so no packet from the client can have marked the connection again.
+    server.write_all(b"push").expect("sent");
+    client.set_read_timeout(Some(PATIENCE)).expect("a socket");
+    client.read_exact(&mut [0; 4]).expect("the connection survives");
+}
+
+#[test]
+fn a_leftover_bridge_is_deleted_when_its_subnet_is_reused_or_the_node_leaves() {
+    alone(async || {
+        for (bridge, gateway) in [("shlstale", "10.128.128.16/16"), ("shlidle", "10.129.0.1/16")] {
+            run(&format!(
+                "ip link add {bridge} type bridge && ip addr add {gateway} dev {bridge} && ip link set {bridge} up"
+            ));
+        }
+        host();
+        let (keeper, _task) = Keeper::start(Arc::new(Linux::open().expect("netlink")), PACE);
+        keep(&keeper, &view(), 1).await;
+        let links = run("ip -br link");
+        assert!(
+            !links.contains("shlstale") && links.contains("shlidle"),
+            "{links}"
+        );
+        keeper.wish(Wish::Clear);
+        let mut status = keeper.kept();
+        let cleared = tokio::time::timeout(PATIENCE, status.wait_for(|status| status.cleared));
+        cleared.await.expect("in time").expect("the reconciler runs");
+        let links = run("ip -br link");
+        assert_eq!(
+            links.matches("shl").count(),
+            1,
+            "only the bridge with a port stays: {links}"
+        );
+    });
+}
