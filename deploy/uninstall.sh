@@ -43,23 +43,35 @@ stop_daemon() {
   done
 }
 
-# Takes the agent's rules out of the host's firewalls: its own chains with the jumps to them where iptables rules, and
-# those that say `shoal` in their comment elsewhere. iptables of the older kind would make its tables by being asked.
+# Removes Shoal's chains, and the jumps to them, from table $2 of the iptables variant $1.
+remove_chains() {
+  # Listing a legacy table would create it.
+  case $1 in
+    iptables-legacy) grep -qx "$2" /proc/net/ip_tables_names 2>/dev/null || return 0 ;;
+    ip6tables-legacy) grep -qx "$2" /proc/net/ip6_tables_names 2>/dev/null || return 0 ;;
+  esac
+  saved=$("$1-save" -t "$2" 2>/dev/null) || return 0
+  {
+    echo "$saved" | sed -n 's/^-A \(.* -j SHOAL-[A-Z]*\)$/-D \1/p'
+    echo "$saved" | sed -n 's/^:\(SHOAL-[A-Z]*\) .*/-F \1\n-X \1/p'
+  } | while read -r rule; do
+    # shellcheck disable=SC2086 # split into arguments; none contains a space
+    "$1" -w 5 -t "$2" $rule || echo "shoal: warning: cannot remove a firewall rule: $1 -t $2 $rule" >&2
+  done
+}
+
+# Removes the agent's firewalld zone and policies, its iptables chains, and the nftables rules tagged `shoal`.
 close_firewalls() {
+  if [ -e /etc/firewalld/zones/shoal.xml ]; then
+    rm -f /etc/firewalld/policies/shoal-forward.xml /etc/firewalld/policies/shoal-nodes.xml /etc/firewalld/zones/shoal.xml
+    if firewall-cmd --quiet --state 2>/dev/null; then
+      firewall-cmd --quiet --reload || echo "shoal: warning: firewalld still has the zone shoal; run firewall-cmd --reload" >&2
+    fi
+  fi
   for program in iptables-nft iptables-legacy ip6tables-nft ip6tables-legacy; do
     command -v "$program" >/dev/null 2>&1 || continue
-    case $program in
-      iptables-legacy) grep -qx filter /proc/net/ip_tables_names 2>/dev/null || continue ;;
-      ip6tables-legacy) grep -qx filter /proc/net/ip6_tables_names 2>/dev/null || continue ;;
-    esac
-    saved=$("$program-save" -t filter 2>/dev/null)
-    {
-      echo "$saved" | sed -n 's/^-A \(.* -j SHOAL-[A-Z]*\)$/-D \1/p'
-      echo "$saved" | sed -n 's/^:\(SHOAL-[A-Z]*\) .*/-F \1\n-X \1/p'
-    } | while read -r rule; do
-      # shellcheck disable=SC2086 # words of a rule; none of these has a blank inside one
-      "$program" -w 5 $rule || echo "shoal: warning: a rule of ours stays: $program $rule" >&2
-    done
+    remove_chains "$program" filter
+    remove_chains "$program" raw
   done
   nft -a list ruleset 2>/dev/null | awk '
     $1 == "table" { table = $2 " " $3 }
@@ -95,7 +107,8 @@ if [ "${1:-}" = --purge ]; then
   fi
   networks=$(docker network ls --quiet --filter label=io.shoal.cluster 2>/dev/null || true)
   # shellcheck disable=SC2086 # one word per network
-  [ -z "$networks" ] || docker network rm $networks >/dev/null
+  [ -z "$networks" ] || docker network rm $networks >/dev/null ||
+    echo "shoal: warning: some networks remain; list them with: docker network ls --filter label=io.shoal.cluster" >&2
   # What the agent wrote into the kernel: its table, its rules and routes (all of protocol 171), its tunnel.
   for family in ip ip6 bridge; do
     nft delete table "$family" shoal 2>/dev/null || true
@@ -107,6 +120,12 @@ if [ "${1:-}" = --purge ]; then
     done
     for device in shlvxe shlwg shlvx; do
       ip link del "$device" 2>/dev/null || true
+    done
+    # The Engine leaves a bridge behind when creating its network fails halfway.
+    for bridge in $(ip -brief link show type bridge | awk '$1 ~ /^shl[0-9a-v]+$/ && length($1) == 15 { print $1 }'); do
+      if [ -n "$(ip -brief link show master "$bridge")" ] || ! ip link del "$bridge"; then
+        echo "shoal: warning: bridge $bridge is still in use; stop its containers, then run: ip link del $bridge" >&2
+      fi
     done
   fi
   close_firewalls

@@ -16,7 +16,17 @@ const PASSED_ON_BY: [&str; 10] = [
 /// What `runc` ends every error with.
 const CLASS_UNKNOWN: &str = ": unknown";
 
+/// How iptables reports a missing chain, depending on its version.
+const MISSING_CHAIN: [&str; 2] = ["does not exist", "No chain/target/match"];
+
 pub(super) fn plain(words: &str) -> String {
+    let is_missing_chain = MISSING_CHAIN.iter().any(|error| words.contains(error));
+    if is_missing_chain && words.contains("iptables") && words.contains("DOCKER") {
+        return format!(
+            "the Docker Engine's firewall rules were flushed; run `systemctl restart docker` on this node ({})",
+            words.split_whitespace().collect::<Vec<_>>().join(" ")
+        );
+    }
     let mut said = words.trim();
     while let Some(rest) = PASSED_ON_BY.iter().find_map(|part| said.strip_prefix(part)) {
         said = rest;
@@ -51,6 +61,22 @@ mod tests {
             ),
             "container cannot be started: wrong rlimit value: X"
         );
+    }
+
+    #[test]
+    fn a_flushed_ruleset_gets_the_command_that_restores_it() {
+        for cause in [
+            "Chain 'DOCKER' does not exist",
+            "No chain/target/match by that name.",
+        ] {
+            let message = plain(&format!(
+                "iptables failed: iptables -t nat -I DOCKER -j RETURN: {cause}\n"
+            ));
+            assert!(
+                message.contains("`systemctl restart docker`") && message.contains(cause),
+                "{message}"
+            );
+        }
     }
 
     #[test]
