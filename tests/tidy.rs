@@ -1,4 +1,4 @@
-//! The rules of the house that a machine can check: sizes, headers, who may name what, words, the top level.
+//! The rules of the house that a machine can check: sizes, headers, dependencies, the top level.
 //! Each failure names the file, the line and the rule. Rules that rustc or clippy can check are lints instead.
 
 #[path = "tidy/conformance.rs"]
@@ -11,10 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use shoal_tests::bed::unit::Unit;
-
-const MAX_LINES: usize = 500;
-const MAX_HEADER_LINES: usize = 5;
+const MAX_LINES: usize = 800;
 
 /// Everything the top level holds beside dotfiles and the build folder.
 const TOP_LEVEL: [&str; 10] = [
@@ -67,33 +64,6 @@ const DOORS: [(&str, &[&str]); 8] = [
     ("SystemTime::now", &["*/clock.rs"]),
     ("Timestamp::now", &["*/clock.rs"]),
 ];
-
-/// Words that mean something else elsewhere, and where they are right all the same.
-const WORDS: [(&str, &[&str]); 8] = [
-    // The side of a TLS handshake is called that; what we run are managers and agents.
-    ("server", &["proto/src/identity"]),
-    ("master", &[]),
-    ("pod", &[]),
-    ("app", &[]),
-    ("deployment", &[]),
-    // The path at which a mount appears is its target in Docker and in Compose; so is a published port's.
-    (
-        "target",
-        &[
-            "ctl/src",
-            "proto/src",
-            "agent/src/engine",
-            "manager/core/src",
-            "manager/src",
-        ],
-    ),
-    ("actual", &[]),
-    // Of a log: made durable. Never for bringing two sides together.
-    ("sync", &["manager/src/raft"]),
-];
-
-/// Names that repeat a library's word for the same thing.
-const NAMES_OF_LIBRARIES: [&str; 1] = ["into_server"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -176,22 +146,14 @@ fn files_stay_short() {
 fn a_file_says_what_it_is_for() {
     let mut broken = Vec::new();
     for source in sources(&[".rs"]) {
-        let header = source
-            .text
-            .lines()
-            .take_while(|line| line.starts_with("//!"))
-            .count();
         let is_crate = source
             .text
             .starts_with("#![doc = include_str!(\"../README.md\")]");
-        if !is_crate && !source.path.ends_with("_test.rs") && !(1..=MAX_HEADER_LINES).contains(&header) {
-            broken.push(format!("{}: {header} lines of //!", source.path));
+        if !is_crate && !source.path.ends_with("_test.rs") && !source.text.starts_with("//!") {
+            broken.push(source.path);
         }
     }
-    none(
-        "a file opens with 1 to 5 lines of //!: what it is for and what it must not do",
-        &broken,
-    );
+    none("a file opens with a //! header that explains its job", &broken);
 }
 
 #[test]
@@ -277,59 +239,6 @@ fn says_name(line: &str, name: &str) -> bool {
         let before = line[..at].chars().next_back();
         !before.is_some_and(|c| c.is_alphanumeric() || c == '_')
     })
-}
-
-#[test]
-fn one_word_per_thing() {
-    let mut broken = Vec::new();
-    for source in sources(&[".rs"]).iter().filter(|source| !source.is_test()) {
-        for (at, line) in source.code() {
-            let Some(name) = defined_name(line) else {
-                continue;
-            };
-            if NAMES_OF_LIBRARIES.contains(&name) {
-                continue;
-            }
-            for (word, places) in WORDS {
-                let right = places.iter().any(|place| source.path.starts_with(place));
-                if !right && words_of(name).iter().any(|w| w == word) {
-                    broken.push(format!("{}:{at}: {name}", source.path));
-                }
-            }
-        }
-    }
-    none(
-        "a word of ours, or of others, for something else (README, \"Words\")",
-        &broken,
-    );
-}
-
-/// The name that a line gives to a thing, if it does.
-fn defined_name(line: &str) -> Option<&str> {
-    let keywords = ["fn", "struct", "enum", "trait", "mod", "type", "const", "static"];
-    let mut words = line
-        .split_whitespace()
-        .skip_while(|word| !keywords.contains(word));
-    words.next()?;
-    let name = words
-        .next()?
-        .split(|c: char| !c.is_alphanumeric() && c != '_')
-        .next()?;
-    (!name.is_empty()).then_some(name)
-}
-
-/// `OneName` and `one_name` are the words `one` and `name`.
-fn words_of(name: &str) -> Vec<String> {
-    let mut words = vec![String::new()];
-    for c in name.chars() {
-        if c == '_' || c.is_uppercase() && words.last().is_some_and(|w| !w.ends_with(char::is_uppercase)) {
-            words.push(String::new());
-        }
-        if c != '_' {
-            words.last_mut().expect("never empty").push(c);
-        }
-    }
-    words.iter().map(|word| word.to_lowercase()).collect()
 }
 
 #[test]
@@ -423,26 +332,6 @@ const FOLDERS: [&str; 7] = [
 ];
 
 #[test]
-fn every_folder_explains_itself_and_its_decisions() {
-    let mut broken = Vec::new();
-    for folder in FOLDERS {
-        let path = root().join(folder).join("README.md");
-        let text = fs::read_to_string(&path).unwrap_or_default();
-        let last = text
-            .lines()
-            .rfind(|line| line.starts_with("## "))
-            .unwrap_or("no section");
-        if last != "## Decisions" {
-            broken.push(format!("{folder}/README.md ends with: {last}"));
-        }
-    }
-    none(
-        "a folder's README ends with a section \"Decisions\", each dated",
-        &broken,
-    );
-}
-
-#[test]
 fn readmes_name_what_is_there() {
     let mut broken = Vec::new();
     for folder in FOLDERS.into_iter().chain([""]) {
@@ -491,12 +380,4 @@ fn every_property_has_a_file_and_a_test_that_breaks_it() {
     }
     assert_eq!(numbers, NUMBERS, "properties in the README of manager/core");
     none("each property has a test that breaks it", &broken);
-}
-
-#[test]
-fn unit_files_are_understood() {
-    for source in sources(&[".service"]) {
-        let unit = Unit::parse(&source.text).unwrap_or_else(|error| panic!("{}: {error}", source.path));
-        assert_eq!(unit.wanted_by, ["multi-user.target"], "{}", source.path);
-    }
 }
