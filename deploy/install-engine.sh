@@ -1,10 +1,11 @@
 #!/bin/sh
-# Sees to a Docker Engine on this host: installs Debian's docker.io when none is there, starts it (through systemd
-# where that is process 1, directly where not), and lets containers outlive a restart of the Engine (live-restore)
-# unless it is in Swarm mode. Says what it does. Running it again changes nothing. Containers are never touched.
+# Prepares the Docker Engine on this host. Installs the Debian packages that are missing (the Engine, its CLI, nftables),
+# starts the Engine, and enables live-restore unless the Engine is in Swarm mode. It never touches containers, and a
+# second run changes nothing.
 #
 #   install-engine.sh                    all of that
-#   install-engine.sh --configure-only   only live-restore, on the Engine that is there
+#   install-engine.sh --install-only     install and start, but leave the Engine's configuration alone
+#   install-engine.sh --configure-only   only enable live-restore
 set -eu
 
 say() { echo "engine: $*"; }
@@ -13,15 +14,34 @@ refuse() { echo "engine: $*" >&2; exit 1; }
 systemd() { [ -d /run/systemd/system ]; }
 answers() { docker version --format '{{.Server.APIVersion}}' >/dev/null 2>&1; }
 
-install_engine() {
-  if command -v dockerd >/dev/null 2>&1; then
+has() { command -v "$1" >/dev/null 2>&1; }
+
+install_missing() {
+  packages=
+  if ! has dockerd; then
+    # A snap or Docker Desktop has a CLI and a running Engine, but no dockerd on the PATH.
+    if ! answers; then
+      packages="docker.io iptables ca-certificates"
+      # The Engine cannot start containers on a kernel with AppArmor unless the parser is installed.
+      ! grep -qs Y /sys/module/apparmor/parameters/enabled || packages="$packages apparmor"
+    fi
+  fi
+  has nft || packages="$packages nftables"
+  has ip || packages="$packages iproute2"
+  if [ -z "$packages" ] && has docker; then
     return
   fi
-  command -v apt-get >/dev/null 2>&1 || refuse "no Docker Engine, and no apt-get to install one: see https://docs.docker.com/engine/install/"
-  say "no Docker Engine here: installing the package docker.io"
+  has apt-get || refuse "this host has no apt-get; install Docker Engine, its CLI, nftables and iproute2 with its own package manager"
   export DEBIAN_FRONTEND=noninteractive
   apt-get update -qq
-  apt-get install -y -qq --no-install-recommends docker.io iptables ca-certificates >/dev/null
+  # Debian 13 ships the CLI in a package of its own. On older releases it is part of docker.io.
+  if ! has docker && apt-cache show docker-cli 2>/dev/null | grep -q '^Package:'; then
+    packages="$packages docker-cli"
+  fi
+  [ -n "$packages" ] || refuse "dockerd is installed but the docker CLI is not; install the CLI package that matches it"
+  say "installing ${packages# }"
+  # shellcheck disable=SC2086 # one word per package
+  apt-get install -y -qq --no-install-recommends $packages >/dev/null
 }
 
 start_engine() {
@@ -41,7 +61,7 @@ start_engine() {
     tries=$((tries + 1))
     if [ "$tries" -gt 150 ]; then
       tail -n 5 /var/log/dockerd.log 2>/dev/null || true
-      refuse "it did not answer within 30 s; see the lines above or: journalctl -u docker"
+      refuse "the Engine did not respond within 30 s; see the lines above or: journalctl -u docker"
     fi
     sleep 0.2
   done
@@ -91,9 +111,10 @@ keep_containers_over_restarts() {
 
 [ "$(id -u)" = 0 ] || refuse "must run as root"
 case ${1:-} in
-  '')
-    install_engine
+  '' | --install-only)
+    install_missing
     start_engine
+    [ -z "${1:-}" ] || exit 0
     ;;
   --configure-only) answers || refuse "no Engine answers on this host" ;;
   *) refuse "unknown argument $1" ;;

@@ -6,7 +6,7 @@
 #   install.sh --agent-only    without the manager
 #   install.sh --no-start      install, start nothing
 #   install.sh --check         only check the host
-#   install.sh --with-engine   install a Docker Engine first when there is none (needs a network)
+#   install.sh --with-engine   first install a missing Docker Engine, docker CLI or nftables (needs a network)
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 manager=yes start=yes check_only=no with_engine=no
@@ -15,7 +15,7 @@ min_api=41
 say() { echo "shoal: $*"; }
 warn() { echo "shoal: warning: $*" >&2; }
 refused=0
-refuse() { echo "shoal: refused: $*" >&2; refused=1; }
+refuse() { echo "shoal: refused: $*" >&2; refused=$((refused + 1)); }
 
 for argument in "$@"; do
   case $argument in
@@ -41,12 +41,22 @@ check_host() {
   fi
 }
 
-check_engine() {
-  if [ "$with_engine" = yes ]; then
-    "$here/install-engine.sh"
+check_glibc() {
+  needed=$(cat "$here/GLIBC")
+  found=$(getconf GNU_LIBC_VERSION 2>/dev/null | cut -d ' ' -f 2)
+  if [ -z "$found" ]; then
+    refuse "this package needs glibc $needed or newer, and this host has another C library: use Debian or Ubuntu"
+  elif [ "$(printf '%s\n' "$needed" "$found" | sort -V | head -n 1)" != "$needed" ]; then
+    refuse "this package needs glibc $needed or newer, and this host has $found: upgrade the host, or build the package on it with deploy/package"
   fi
+}
+
+check_engine() {
   program=$(command -v docker || true)
-  if [ -z "$program" ]; then
+  if [ -z "$program" ] && command -v dockerd >/dev/null 2>&1; then
+    refuse "the Docker Engine is installed but its CLI is not: apt-get install docker-cli, or run install.sh --with-engine"
+    return
+  elif [ -z "$program" ]; then
     refuse "no Docker Engine on this host: run install-engine.sh, or install.sh --with-engine (both need a network)"
     return
   fi
@@ -65,7 +75,7 @@ check_engine() {
     refuse "the Docker Engine is rootless: it can neither share memory with the agent nor be given ports; install docker.io as root"
   fi
   if [ "${api%%.*}" = 1 ] && [ "${api#*.}" -lt "$min_api" ]; then
-    refuse "the Docker Engine speaks API $api; Shoal needs 1.$min_api (Docker 20.10) or newer"
+    refuse "the Docker Engine speaks API $api; Shoal needs 1.$min_api (Docker 20.10) or newer: upgrade the Engine"
   fi
 }
 
@@ -108,9 +118,14 @@ check_seal() {
 
 # Each line is tried and not carried out.
 check_nft() {
-  command -v nft >/dev/null 2>&1 ||
-    refuse "no program nft: apt-get install nftables (1.0.6 or newer; tasks are reached through its rules)"
+  if ! command -v nft >/dev/null 2>&1; then
+    refuse "nft is not installed: apt-get install nftables (1.0.6 or newer), or run install.sh --with-engine"
+    return
+  fi
+  before=$refused
   try_nft "nftables" ""
+  # Without nftables every other probe fails too.
+  [ "$refused" = "$before" ] || return 0
   try_nft "address translation in nftables (nft_chain_nat)" \
     "add chain ip shoal-check c { type nat hook prerouting priority -105; }"
   chain="add chain ip shoal-check c { type filter hook prerouting priority -155; }; add rule ip shoal-check c"
@@ -206,13 +221,17 @@ start_daemons() {
   done
 }
 
+# The host is checked before the Engine is installed, so that an unsupported host is left as it was.
 check_host
-if [ "$refused" = 0 ]; then
-  check_engine
-  check_kernel
-  check_ports
-  check_clock
+check_glibc
+check_clock
+[ "$refused" = 0 ] || exit 1
+check_ports
+if [ "$refused" = 0 ] && [ "$with_engine" = yes ]; then
+  "$here/install-engine.sh" --install-only
 fi
+check_engine
+check_kernel
 [ "$refused" = 0 ] || exit 1
 if [ "$check_only" = yes ]; then
   say "this host will do"
@@ -220,16 +239,25 @@ if [ "$check_only" = yes ]; then
 fi
 
 "$here/install-engine.sh" --configure-only
+previous=$(/usr/local/bin/shoal --version 2>/dev/null | cut -d ' ' -f 2)
+version=$(cat "$here/VERSION")
 install_files
-say "version $(cat "$here/VERSION") installed in /usr/local/bin"
+case $previous in
+  '') say "version $version installed in /usr/local/bin" ;;
+  "$version") say "version $version installed in /usr/local/bin, over the same version" ;;
+  *) say "version $version installed in /usr/local/bin, replacing version $previous" ;;
+esac
 if [ "$start" = no ]; then
   exit 0
 fi
 if [ -d /run/systemd/system ]; then
   start_daemons
-  say "the daemons run; without an identity they wait"
+  say "the daemons run"
 else
   say "no systemd here; start by hand: /usr/local/lib/shoal/mount-secrets; shoal-manager run & shoal-agent run &"
+fi
+if [ -n "$previous" ] || [ -e /var/lib/shoal/identity/cluster.json ]; then
+  exit 0
 fi
 say "next, on the first host:  shoal-manager init"
 say "then, on every other:     shoal-agent join ADDR:4600 --token T   (shoal cluster join-token worker shows T)"
