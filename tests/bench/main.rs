@@ -13,7 +13,7 @@ mod table;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use shoal_tests::bed::{Bed, image, package};
+use shoal_tests::bed::{Bed, Options, image, package};
 
 use crate::shapes::{Arena, Shape};
 use crate::table::{Measured, Results};
@@ -55,7 +55,7 @@ fn main() -> Result<()> {
 fn measure_shapes(arguments: &Arguments) -> Result<()> {
     // One bed per peer: a manager that one of them kills must not be the other's. Only the one that is measured works;
     // the other idles.
-    let beds = [raise(arguments.hosts)?, raise(arguments.hosts)?];
+    let beds = [bed_of(arguments.hosts)?, bed_of(arguments.hosts)?];
     let (swarm, shoal) = (swarm::Swarm::form(&beds[0])?, shoal::Shoal::form(&beds[1])?);
     let arenas = [
         Arena {
@@ -111,8 +111,11 @@ fn round(shape: &Shape, arenas: &[Arena<'_>], results: &mut Results) -> Result<(
     Ok(())
 }
 
-fn raise(hosts: usize) -> Result<Bed> {
-    let bed = Bed::new(hosts)?;
+/// A bed with the test images. All its hosts run one Engine version, so that the figures describe that version.
+fn bed_of(hosts: usize) -> Result<Bed> {
+    let mut options = Options::default();
+    options.engines.truncate(1);
+    let bed = Bed::with(hosts, &options)?;
     image::load(bed.hosts())?;
     Ok(bed)
 }

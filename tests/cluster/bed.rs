@@ -1,9 +1,9 @@
-//! The bed keeps its promises: hosts are separate, a power cut is a power cut, units are kept running.
+//! The bed keeps its promises: hosts are separate, they run the chosen Engine, and a power cut loses memory.
 
 use std::time::Duration;
 
 use shoal_tests::bed::registry::{Access, PASSWORD, Registry, USER};
-use shoal_tests::bed::{Bed, Result, image};
+use shoal_tests::bed::{Bed, Engine, Result, image};
 
 const SOON: Duration = Duration::from_secs(60);
 
@@ -97,32 +97,31 @@ fn the_third_web_image_fails_its_health_check() -> Result<()> {
 }
 
 #[test]
-fn a_unit_is_restarted_by_its_own_rules_and_comes_back_after_a_boot() -> Result<()> {
-    let bed = Bed::new(1)?;
+fn hosts_run_systemd_with_the_chosen_engine_and_reboot_cleanly() -> Result<()> {
+    let bed = Bed::of(&[Engine::V20, Engine::V26, Engine::V28])?;
+    let versions = "echo $(cat /proc/1/comm) $(nft --version | cut -d ' ' -f 2) \
+                    $(docker info --format '{{.ServerVersion}} {{.Driver}}')";
+    let found: Vec<String> = bed
+        .hosts()
+        .iter()
+        .map(|host| host.sh(versions))
+        .collect::<Result<_>>()?;
+    assert!(found[0].starts_with("systemd v1.0.6 20.10."), "{found:?}");
+    assert!(
+        found[1].starts_with("systemd v1.1.") && found[1].contains(" 26."),
+        "{found:?}"
+    );
+    assert!(
+        found[2].ends_with(" overlayfs"),
+        "no containerd image store: {found:?}"
+    );
+    assert!(bed.host(3).engine_api()? >= 48, "{found:?}");
+
     let host = bed.host(1);
-    let unit = "[Service]\nExecStart=/bin/sh -c 'read code < /root/code; [ $code = 0 ] && exec sleep 1000; exit $code'\n\
-        Restart=on-failure\nRestartSec=100ms\nRestartPreventExitStatus=64\n[Install]\nWantedBy=multi-user.target\n";
-    host.put("/etc/systemd/system/x.service", unit)?;
-    host.put("/root/code", "0\n")?;
-    host.sh("systemctl enable --now x")?;
-    let first = host.unit_pid("x")?;
-    host.kill("x", "KILL")?;
-    host.wait_sh(
-        "x to restart",
-        SOON,
-        "systemctl show -p NRestarts --value x | grep -x 1",
-    )?;
-    host.wait_sh("x to run", SOON, "systemctl is-active x")?;
-    assert_ne!(host.unit_pid("x")?, first);
-    host.reboot()?;
-    host.sh("systemctl is-active x")?;
-    host.put("/root/code", "64\n")?;
-    host.kill("x", "KILL")?;
-    host.wait_sh(
-        "x to fail for good",
-        SOON,
-        "systemctl is-active x | grep -x failed",
-    )?;
+    host.sh("systemd-run --remain-after-exit -p 'ExecStop=touch /root/stopped' true")?;
+    host.reboot_cleanly()?;
+    host.sh("test -e /root/stopped && docker version")?;
+    assert_eq!(host.sh("systemctl --failed --no-legend")?, "");
     Ok(())
 }
 

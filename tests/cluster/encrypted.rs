@@ -205,13 +205,13 @@ fn nothing_comes_or_goes_unsealed(cluster: &Cluster) -> Result<()> {
 fn blows_end_nothing(cluster: &Cluster) -> Result<()> {
     let gentle = [
         "systemctl restart shoal-agent",
-        "systemctl kill -s KILL shoal-agent",
+        "systemctl kill --kill-whom=main -s KILL shoal-agent",
     ];
     let hard = [
         UNSEAL.to_owned(),
         HANG.to_owned(),
         "ip link delete shlwg".to_owned(),
-        format!("{UNSEAL}; systemctl kill -s KILL shoal-agent"),
+        format!("{UNSEAL}; systemctl kill --kill-whom=main -s KILL shoal-agent"),
         format!("systemctl stop shoal-agent; {UNSEAL}; systemctl start shoal-agent"),
     ];
     let rounds = std::env::var("SHOAL_SEAL_ROUNDS").map_or(1, |n| n.parse().expect("a number"));

@@ -137,7 +137,7 @@ fn names_are_answered_while_the_agent_restarts(host: &Host) -> Result<()> {
     };
     for how in [
         "systemctl restart shoal-agent",
-        "systemctl kill --signal=KILL shoal-agent",
+        "systemctl kill --kill-whom=main --signal=KILL shoal-agent",
         "true",
     ] {
         host.sh(how)?;

@@ -135,7 +135,7 @@ fn a_removed_node_leaves_nothing_and_its_return_is_refused() -> Result<()> {
     cluster.bed.host(2).wait_sh(
         "its containers to go",
         SOON,
-        "grep -q 'was removed\\|has ended' /var/log/bed/shoal-agent.service.log",
+        "journalctl -u shoal-agent | grep -q 'was removed\\|has ended'",
     )?;
     assert_eq!(
         third.sh(state)?,
@@ -313,7 +313,7 @@ fn a_manager_that_is_not_reached_is_named_with_the_reason() -> Result<()> {
         first.address()
     ))?;
     let logged = format!(
-        "grep -q 'no connection with {}:.*it does not speak TLS' /var/log/bed/shoal-manager.service.log",
+        "journalctl -u shoal-manager | grep -q 'no connection with {}:.*it does not speak TLS'",
         second.address()
     );
     first.wait_sh("the log to tell of it", SOON, &logged)?;
@@ -377,8 +377,8 @@ fn a_copied_identity_is_refused_with_both_places_named() -> Result<()> {
         copy(file)?;
     }
     second.sh("systemctl start shoal-agent")?;
-    let log = "/var/log/bed/shoal-agent.service.log";
-    let both = format!("grep {} {log} | grep -q {}", first.address(), second.address());
+    let log = "journalctl -u shoal-agent -o cat";
+    let both = format!("{log} | grep {} | grep -q {}", first.address(), second.address());
     second.wait_sh("the refusal to name both places", SOON, &both)?;
     // The first one is not disturbed.
     cluster.wait_ready(1)?;
@@ -388,7 +388,7 @@ fn a_copied_identity_is_refused_with_both_places_named() -> Result<()> {
     second.wait_sh(
         "the copy to be refused",
         SOON,
-        &format!("grep -q 'machine' {log} && ! systemctl is-active shoal-agent"),
+        &format!("{log} | grep -q machine && ! systemctl is-active shoal-agent"),
     )?;
     Ok(())
 }
@@ -422,11 +422,9 @@ fn a_worker_is_promoted_and_demoted_where_a_manager_waits() -> Result<()> {
     )?;
     // What a host has to offer is told when its session begins, and then from time to time.
     let third = cluster.bed.host(3);
-    third.sh(
-        "systemctl stop shoal-manager; systemctl stop shoal-agent; rm /var/log/bed/shoal-agent.service.log",
-    )?;
+    third.sh("systemctl stop shoal-manager shoal-agent")?;
     third.sh("systemctl start shoal-agent")?;
-    let begun = "grep -q 'session begins' /var/log/bed/shoal-agent.service.log";
+    let begun = "journalctl -u shoal-agent --invocation 0 | grep -q 'session begins'";
     third.wait_sh("a session without a waiting manager", SOON, begun)?;
     let out = cluster.shoal("node promote h3")?;
     assert!(out.text().contains("no shoal-manager waits"), "{}", out.text());

@@ -68,17 +68,17 @@ fn outside() -> BTreeSet<Ipv4Addr> {
 /// Three nodes whose resolver is a program of ours.
 fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 1)?;
-    for host in cluster.bed.hosts() {
-        let (program, at) = (env!("CARGO_BIN_EXE_resolver"), host.address());
-        host.sh(&format!("{program} {at}:53 {OUTSIDE} >/tmp/resolver.log 2>&1 &"))?;
-        host.put("/etc/resolv.conf", format!("nameserver {at}\n"))?;
-    }
+    let resolver = std::fs::read(env!("CARGO_BIN_EXE_resolver")).expect("cargo builds the resolver");
     let (says, at) = OWN;
     for host in cluster.bed.hosts() {
-        let program = env!("CARGO_BIN_EXE_resolver");
+        let address = host.address();
+        host.put("/root/resolver", &resolver)?;
         host.sh(&format!(
-            "ip address add {at}/32 dev lo; {program} {at}:53 {says} >/tmp/own.log 2>&1 &"
+            "chmod 755 resolver; ip address add {at}/32 dev lo; \
+             ./resolver {address}:53 {OUTSIDE} >/tmp/resolver.log 2>&1 & \
+             ./resolver {at}:53 {says} >/tmp/own.log 2>&1 &"
         ))?;
+        host.put("/etc/resolv.conf", format!("nameserver {address}\n"))?;
     }
     cluster.ok("network create --attachable front")?;
     cluster.ok("network create back")?;

@@ -99,7 +99,7 @@ fn nothing_secret_lies_on_the_disk() -> Result<()> {
         "/var/lib/shoal",
         "/var/lib/docker",
         "/etc/shoal",
-        "/var/log/bed",
+        "/var/log/journal",
         "/root",
     ] {
         let out = host.exec(&format!("grep -rlF correct-horse-battery {folder}"))?;

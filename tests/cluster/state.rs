@@ -128,7 +128,7 @@ fn no_disk_holds_a_secret(cluster: &Cluster) -> Result<()> {
         let files = "find /var/lib/shoal/manager -name '*.redb' -o -path '*/snapshots/*'";
         let there = format!("{files} && [ $({files} | wc -l) -ge 2 ]");
         host.wait_sh("a log and a snapshot", LARGE_WITHIN, &there)?;
-        let disk = "/var/lib/shoal /etc/shoal /var/log/bed /root /etc/docker -xdev";
+        let disk = "/var/lib/shoal /etc/shoal /var/log/journal /root /etc/docker -xdev";
         assert_eq!(search(SECRET, disk)?, "", "on the disk of {}", host.name());
         assert_eq!(search(PASSWORD, disk)?, "", "on the disk of {}", host.name());
     }

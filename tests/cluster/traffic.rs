@@ -133,7 +133,7 @@ fn a_node_that_hangs_is_waited_for_until_the_time_out_and_named() -> Result<()> 
         let updating = scope.spawn(|| update(&cluster, quick(), 0));
         replaced(&cluster)?;
         // It hangs for longer than the drain and the stop take, and less than the time-out.
-        h3.sh("sleep 4; systemctl kill --signal=CONT shoal-agent")?;
+        h3.sh("sleep 4; systemctl kill --kill-whom=main --signal=CONT shoal-agent")?;
         updating.join().expect("an update does not panic")
     })?;
     let counted = clients.end(&cluster)?;

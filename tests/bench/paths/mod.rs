@@ -8,7 +8,7 @@ mod tools;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use shoal_tests::bed::{Bed, image};
+use shoal_tests::bed::Bed;
 
 use self::arena::Arena;
 use self::report::Report;
@@ -66,7 +66,9 @@ pub(crate) fn measure(arguments: &Arguments) -> Result<()> {
 }
 
 fn raise() -> Result<Bed> {
-    let bed = Bed::new(HOSTS)?;
-    image::load(bed.hosts())?;
+    let bed = crate::bed_of(HOSTS)?;
+    for host in bed.hosts() {
+        host.apt_install("iperf3 wrk haproxy wireguard-go")?;
+    }
     Ok(bed)
 }

@@ -27,13 +27,13 @@ pub(crate) struct Found {
     pub(crate) fresh: f64,
 }
 
-/// Installs what is missing of the programs, as Debian packages.
+/// Installs the clients that run on the machine, at the switch.
 pub(crate) fn install() -> Result<()> {
-    let missing = "for p in iperf3 wrk haproxy wireguard-go; do command -v $p >/dev/null || m=\"$m $p\"; done; command -v wg >/dev/null || m=\"$m wireguard-tools\"; [ -z \"$m\" ] || \
+    let missing = "for p in iperf3 wrk; do command -v $p >/dev/null || m=\"$m $p\"; done; [ -z \"$m\" ] || \
                    DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 apt-get install -y -qq --no-install-recommends $m >/dev/null";
     let status = Command::new("sh").args(["-c", missing]).status()?;
     if !status.success() {
-        bail!("missing: apt-get install iperf3 wrk haproxy wireguard-go wireguard-tools");
+        bail!("missing: apt-get install iperf3 wrk");
     }
     Ok(())
 }

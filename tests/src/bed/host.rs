@@ -1,19 +1,21 @@
-//! One host of a bed: a process that is the first of its own namespaces, with an Engine, an address and a disk.
-//! Killing that process is a power cut. Everything here blocks, and ends at its deadline.
+//! One host of a bed: Debian with systemd as the first process of its own namespaces. Killing that process is a power
+//! cut. Every method blocks, and fails at its deadline.
 
-use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::fs::File;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::layout::{HostLayout, Layout};
-use super::process::{CGROUP_VARIABLE, SEARCH_PATH};
-use super::run::{BedError, Output, Result, describe, must, read, run_command, wait_for, write};
-use super::{Options, cgroup, switch};
+use super::layout::{HostLayout, Layout, NET6};
+use super::roots::{self, Engine};
+use super::run::{BedError, Output, Result, describe, must, read, run, run_command, wait_for, write};
+use super::{LiveRestore, Options, cgroup, switch};
 
+const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin";
 /// How long a command inside a host may take unless [`Host::exec_within`] says otherwise.
 pub const EXEC_WITHIN: Duration = Duration::from_secs(120);
 const BOOT_WITHIN: Duration = Duration::from_secs(120);
+const INSTALL_WITHIN: Duration = Duration::from_secs(400);
+const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
 const POWER_OFF_WITHIN: Duration = Duration::from_secs(60);
 
 /// A host of a [`super::Bed`].
@@ -21,16 +23,62 @@ const POWER_OFF_WITHIN: Duration = Duration::from_secs(60);
 pub struct Host {
     bed: Layout,
     layout: HostLayout,
-    options: Options,
 }
 
 impl Host {
-    pub(super) fn new(bed: &Layout, number: usize, options: &Options) -> Self {
+    pub(super) fn new(bed: &Layout, number: usize) -> Self {
         Self {
             bed: bed.clone(),
             layout: bed.host(number),
-            options: options.clone(),
         }
+    }
+
+    /// Writes the host's initial disk and the settings that `tests/hosts/boot` reads.
+    pub(super) fn create(&self, options: &Options) -> Result<()> {
+        let HostLayout {
+            name,
+            address,
+            ipv6_address,
+            mac,
+            cgroup,
+            dir,
+            number,
+        } = &self.layout;
+        let engine = options.engines[(number - 1) % options.engines.len()];
+        let (layers, shared) = (engine.layers()?, Layout::root());
+        let (switch, gateway) = (self.bed.switch(), self.bed.switch_address());
+        let settings = format!(
+            "name={name} layers='{layers}' shared='{}' cgroup={cgroup} switch={switch} mac={mac} \
+             address={address} address6={ipv6_address} gateway={gateway} gateway6={NET6}::1\n",
+            shared.display()
+        );
+        write(&dir.join("settings"), settings)?;
+
+        let etc = dir.join("disk/etc");
+        let random_id = read("/proc/sys/kernel/random/uuid".as_ref())?
+            .trim()
+            .replace('-', "");
+        write(
+            &etc.join("machine-id"),
+            options.machine_id.clone().unwrap_or(random_id) + "\n",
+        )?;
+        write(&etc.join("hostname"), format!("{name}\n"))?;
+        write(
+            &etc.join("hosts"),
+            format!("127.0.0.1 localhost\n127.0.1.1 {name}\n"),
+        )?;
+        if engine == Engine::Absent {
+            return Ok(());
+        }
+        write(
+            &etc.join("default/docker"),
+            format!("DOCKER_OPTS=\"{}\"\n", engine.flags()),
+        )?;
+        let config = match options.live_restore {
+            LiveRestore::On => "{\"live-restore\": true}\n",
+            LiveRestore::Off => "{}\n",
+        };
+        write(&etc.join("docker/daemon.json"), config)
     }
 
     /// From 1.
@@ -53,11 +101,6 @@ impl Host {
         &self.layout.ipv6_address
     }
 
-    /// Where a file under `/var/lib/shoal`, `/var/lib/docker` or `/etc/shoal` lies on the machine, power or not.
-    pub fn own_path(&self, path: &str) -> PathBuf {
-        self.layout.own(path)
-    }
-
     /// True while the host has power.
     pub fn is_on(&self) -> bool {
         self.pid().is_some()
@@ -78,64 +121,52 @@ impl Host {
             .ok_or_else(|| BedError::Refused(format!("{} has no power; boot it first", self.name())))
     }
 
-    /// Gives the host power: namespaces, supervisor, enabled units; returns when its Engine answers.
+    /// Powers the host on, and waits until systemd has started all enabled units.
     pub fn boot(&self) -> Result<()> {
         if self.is_on() {
             return Ok(());
         }
-        self.prepare_disk()?;
-        switch::cable(&self.bed, &self.layout)?;
-        self.start_first_process()?;
-        if self.options.engine == super::Engine::Present {
-            self.wait_engine()?;
-        }
-        Ok(())
+        // `flock` holds the lock file for as long as the boot script runs.
+        let start = r#"setsid --fork flock --close "$1/power" sh "$2" "$1" >"$1/console.log" 2>&1"#;
+        let (dir, script) = (self.layout.dir.to_string_lossy(), self.bed.boot_script());
+        must("sh", &["-c", start, "boot", &dir, &script.to_string_lossy()])?;
+        self.wait_booted("")
     }
 
-    /// Writes what a host finds on its disk at its first boot, and the id of this boot.
-    fn prepare_disk(&self) -> Result<()> {
-        let disk = self.layout.dir.join("disk");
-        let number = self.number();
-        let bed_pid = self
-            .bed
-            .name
-            .bytes()
-            .fold(0u64, |sum, b| sum.wrapping_mul(131).wrapping_add(u64::from(b)));
-        let machine_id = self.options.machine_id.clone();
-        let machine_id = machine_id.unwrap_or_else(|| format!("{bed_pid:024x}{number:08x}"));
-        write(
-            &self.layout.dir.join("boot_id"),
-            must("cat", &["/proc/sys/kernel/random/uuid"])? + "\n",
-        )?;
-        if disk.join("etc/machine-id").exists() {
-            return Ok(());
-        }
-        write(&disk.join("etc/machine-id"), format!("{machine_id}\n"))?;
-        write(&disk.join("etc/hostname"), format!("{}\n", self.name()))?;
-        write(
-            &disk.join("etc/hosts"),
-            format!("127.0.0.1 localhost\n127.0.1.1 {}\n", self.name()),
-        )?;
-        write(&disk.join("etc/resolv.conf"), "")?;
-        let live_restore = self.options.live_restore == super::LiveRestore::On;
-        let config = if live_restore {
-            "{\"live-restore\": true}\n"
-        } else {
-            "{}\n"
-        };
-        write(&disk.join("etc/docker/daemon.json"), config)?;
-        if self.options.engine == super::Engine::Absent {
-            return Ok(());
-        }
-        write(
-            &self.layout.own("/etc/systemd/system/docker.service"),
-            self.engine_unit(),
-        )?;
-        let wants = self.layout.own("/etc/systemd/system/multi-user.target.wants");
-        super::run::make_dir(&wants)?;
-        let link = wants.join("docker.service");
-        std::os::unix::fs::symlink("/etc/systemd/system/docker.service", &link)
-            .map_err(|source| BedError::File { path: link, source })
+    /// Waits for the end of a boot whose id is not `previous_boot`.
+    fn wait_booted(&self, previous_boot: &str) -> Result<()> {
+        let booted = format!(
+            "[ \"$({BOOT_ID})\" != '{previous_boot}' ] && systemctl is-system-running --wait | grep -x -e running -e degraded"
+        );
+        let result = self.wait_sh("the boot", BOOT_WITHIN, &booted);
+        result.map(drop).map_err(|error| {
+            let console = read(&self.layout.dir.join("console.log")).unwrap_or_default();
+            BedError::Refused(format!("{error}\n{console}"))
+        })
+    }
+
+    /// Runs `systemctl reboot`, and waits until the host has shut down and booted again.
+    pub fn reboot_cleanly(&self) -> Result<()> {
+        let boot = self.sh(BOOT_ID)?;
+        // The shutdown may end the command before it exits.
+        self.exec("systemctl reboot")?;
+        self.wait_booted(&boot)
+    }
+
+    /// Upgrades an [`Engine::V26`] to the packages of [`Engine::V28`] and restarts it. It keeps its image store.
+    pub fn upgrade_engine(&self) -> Result<()> {
+        let packages = roots::build("hosts")?.join("debs/testing");
+        self.apt_install(&format!("{}/*.deb", packages.display()))?;
+        self.sh("systemctl restart docker").map(drop)
+    }
+
+    /// Installs Debian packages from the offline repository that `tests/hosts/build` fills.
+    pub fn apt_install(&self, packages: &str) -> Result<()> {
+        let install = format!(
+            "apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
+             -o Dpkg::Options::=--force-confold {packages}"
+        );
+        self.exec_within(INSTALL_WITHIN, &install)?.ok().map(drop)
     }
 
     /// The second number of the Engine's API: 41 for Engine 20.10, 48 for 28.0.
@@ -157,88 +188,6 @@ impl Host {
         Ok(format!("{run} --dns {gateway}"))
     }
 
-    /// The Engine's unit. Its containers live in a cgroup of their own, so that its own cost can be measured.
-    fn engine_unit(&self) -> String {
-        let cgroup = &self.layout.cgroup;
-        let extra = &self.options.engine_flags;
-        let dockerd = match std::env::var("SHOAL_BED_ENGINE") {
-            Ok(folder) => format!("/usr/bin/env PATH={folder}:{SEARCH_PATH} {folder}/dockerd"),
-            Err(_) => "/usr/sbin/dockerd".to_owned(),
-        };
-        format!(
-            "[Unit]\nDescription=Docker Engine of a bed host\n[Service]\nType=simple\n\
-             ExecStartPre=/bin/rm -f /run/docker.pid\n\
-             ExecStart={dockerd} --log-level warn --pidfile /run/docker.pid -H unix:///run/docker.sock \
-             --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent /{cgroup}/containers \
-             --insecure-registry 10.99.0.0/24 {extra}\n\
-             ExecReload=/bin/kill -s HUP $MAINPID\nKillMode=process\nRestart=no\nTimeoutStopSec=20s\n\
-             [Install]\nWantedBy=multi-user.target\n"
-        )
-    }
-
-    fn start_first_process(&self) -> Result<()> {
-        let dir = &self.layout.dir;
-        let boots = std::fs::read_dir(dir).map_or(0, Iterator::count);
-        let pid_file = self.layout.pid_file();
-        let _absent_at_first_boot = std::fs::remove_file(&pid_file);
-        let script = self.bed.boot_script();
-        let console = dir.join("console.log");
-        let log = std::fs::File::create(&console)
-            .and_then(|file| Ok((file.try_clone()?, file)))
-            .map_err(|source| BedError::File {
-                path: console.clone(),
-                source,
-            })?;
-        let mut command = Command::new("setsid");
-        command
-            .args([
-                "--fork",
-                "nsenter",
-                &format!("--net=/run/netns/{}", self.layout.namespace),
-                "unshare",
-            ])
-            .args([
-                "--mount",
-                "--uts",
-                "--ipc",
-                "--pid",
-                "--fork",
-                "--propagation",
-                "private",
-                "/bin/sh",
-            ])
-            .arg(script)
-            .arg(dir)
-            .args([self.name(), &boots.to_string()])
-            .arg(self.bed.program())
-            .env(CGROUP_VARIABLE, &self.layout.cgroup)
-            .stdin(Stdio::null())
-            .stdout(log.0)
-            .stderr(log.1);
-        let line = describe(&command);
-        let status = command.status().map_err(|source| BedError::NotStarted {
-            command: line,
-            source,
-        })?;
-        if !status.success() {
-            return Err(BedError::Refused(format!(
-                "{}: could not start its first process",
-                self.name()
-            )));
-        }
-        wait_for(
-            &format!("{} to start its supervisor", self.name()),
-            BOOT_WITHIN,
-            || {
-                let pid = self.pid().ok_or_else(|| read(&console).unwrap_or_default())?;
-                let socket = self.layout.inside(pid, super::init::SOCKET);
-                UnixStream::connect(socket)
-                    .map(drop)
-                    .map_err(|e| format!("{e}; {}", read(&console).unwrap_or_default()))
-            },
-        )
-    }
-
     /// Waits until the Engine answers.
     pub fn wait_engine(&self) -> Result<()> {
         wait_for(&format!("the Engine of {}", self.name()), BOOT_WITHIN, || {
@@ -255,25 +204,28 @@ impl Host {
 
     /// Cuts the power: every process of the host is gone at once; its disk stays.
     pub fn power_off(&self) -> Result<()> {
-        if let Some(pid) = self.pid() {
-            must("kill", &["-9", &pid.to_string()])?;
-        }
+        let power = self.layout.dir.join("power");
         wait_for(
             &format!("{} to lose power", self.name()),
             POWER_OFF_WITHIN,
             || {
-                let left = cgroup::processes(&self.layout.cgroup);
-                if left.is_empty() && !self.is_on() {
-                    Ok(())
-                } else {
-                    Err(format!("processes {left:?}"))
+                // Repeated, because a host in the middle of a reboot has no first process yet.
+                if let Some(pid) = self.pid() {
+                    run("kill", &["-9", &pid.to_string()]).map_err(|error| error.to_string())?;
+                }
+                match File::open(&power) {
+                    Ok(lock) => lock
+                        .try_lock()
+                        .map_err(|_| "the boot script still runs".to_owned()),
+                    Err(_never_booted) => Ok(()),
                 }
             },
         )?;
-        switch::unwire(&self.bed, &self.layout)
+        cgroup::remove(&self.layout.cgroup);
+        switch::disconnect(&self.bed, &self.layout)
     }
 
-    /// Power off and on again.
+    /// Cuts the power and boots again. See [`Host::reboot_cleanly`] for an orderly shutdown.
     pub fn reboot(&self) -> Result<()> {
         self.power_off()?;
         self.boot()
@@ -356,35 +308,28 @@ impl Host {
         read(&self.layout.inside(self.need_power()?, path))
     }
 
-    /// Kills the Engine with signal 9; its containers' shims live on.
+    /// Kills the Engine with SIGKILL and keeps it down until [`Host::engine_start`]. Its containers' shims keep running.
     pub fn engine_kill(&self) -> Result<()> {
-        self.kill("docker", "KILL")?;
-        wait_for(
-            &format!("the Engine of {} to be gone", self.name()),
-            POWER_OFF_WITHIN,
-            || {
-                let state = self
-                    .exec("systemctl is-active docker")
-                    .map_err(|e| e.to_string())?;
-                if state.success() {
-                    Err(state.text())
-                } else {
-                    Ok(())
-                }
-            },
-        )
+        let pid = self.unit_pid("docker")?;
+        // Unless the unit is masked, systemd restarts it, and so does any client of its socket.
+        self.sh(&format!(
+            "systemctl mask --runtime docker && kill -9 {pid} && systemctl stop docker.socket docker"
+        ))
+        .map(drop)
     }
 
-    /// Starts the Engine and waits until it answers.
+    /// Starts the Engine and waits until it responds.
     pub fn engine_start(&self) -> Result<()> {
-        self.sh("systemctl start docker")?;
+        self.sh("systemctl unmask --runtime docker && systemctl start docker.socket docker")?;
         self.wait_engine()
     }
 
-    /// Sends a signal (`KILL`, `STOP`, `CONT`, `TERM`) to a unit's process. Its unit decides what follows.
+    /// Sends a signal (`KILL`, `STOP`, `CONT`, `TERM`) to a unit's main process.
     pub fn kill(&self, unit: &str, signal: &str) -> Result<()> {
-        self.sh(&format!("systemctl kill --signal={signal} {unit}"))
-            .map(drop)
+        self.sh(&format!(
+            "systemctl kill --kill-whom=main --signal={signal} {unit}"
+        ))
+        .map(drop)
     }
 
     /// The process id of a unit, inside the host; 0 when it does not run.
@@ -394,9 +339,13 @@ impl Host {
             .map_err(|_| BedError::Refused(format!("{unit}: no process id in {text:?}")))
     }
 
-    /// CPU time used since boot by a unit's processes (`docker`, `shoal-manager`, …).
+    /// CPU time that a unit's processes have used since it started (`docker`, `shoal-manager`, …).
     pub fn unit_cpu(&self, unit: &str) -> Result<Duration> {
-        cgroup::cpu_time(&format!("{}/{unit}.service", self.layout.cgroup))
+        let text = self.sh(&format!("systemctl show -p CPUUsageNSec --value {unit}"))?;
+        let nanos = text
+            .parse()
+            .map_err(|_| BedError::Refused(format!("{unit}: no CPU time in {text:?}")));
+        nanos.map(Duration::from_nanos)
     }
 
     /// Resident memory of a unit's first process, in KiB.
@@ -409,24 +358,21 @@ impl Host {
         number.ok_or_else(|| BedError::Refused(format!("{unit} does not run on {}", self.name())))
     }
 
-    /// The whole log of a unit since the bed was made.
+    /// A unit's journal over all boots, including systemd's messages about the unit.
     pub fn log(&self, unit: &str) -> Result<String> {
-        read(
-            &self
-                .layout
-                .dir
-                .join(format!("disk/var/log/bed/{unit}.service.log")),
-        )
+        self.sh(&format!(
+            "journalctl --sync; journalctl --output cat --unit {unit}"
+        ))
     }
 
-    /// The last 8 lines of a unit's log, for messages.
+    /// The last 20 lines of a unit's log, for messages.
     pub fn log_tail(&self, unit: &str) -> String {
         let log = self.log(unit).unwrap_or_else(|error| error.to_string());
         let lines: Vec<&str> = log.lines().collect();
         format!(
             "\n--- {unit} on {}:\n{}\n",
             self.name(),
-            lines[lines.len().saturating_sub(8)..].join("\n")
+            lines[lines.len().saturating_sub(20)..].join("\n")
         )
     }
 

@@ -20,9 +20,8 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// The folder that holds all beds: `$SHOAL_BED_DIR`, else `/var/tmp/shoal-bed`. It must lie on a file system
-    /// that overlayfs can write to, and under none of `/etc`, `/usr/local`, `/var/lib`, `/var/log`, `/root`,
-    /// `/run`, `/tmp`, because each host has its own of those.
+    /// The directory of all beds and their caches: `$SHOAL_BED_DIR`, or `/var/tmp/shoal-bed`. Hosts see it at the same path.
+    /// It must be on a file system that overlayfs can write to, and not under `/run` or `/tmp`.
     pub fn root() -> PathBuf {
         std::env::var_os("SHOAL_BED_DIR").map_or_else(|| PathBuf::from("/var/tmp/shoal-bed"), PathBuf::from)
     }
@@ -63,14 +62,9 @@ impl Layout {
         self.dir.join("owner")
     }
 
-    /// The copy of the bed's program that hosts run.
-    pub fn program(&self) -> PathBuf {
-        self.dir.join("bed")
-    }
-
-    /// What hosts run first.
+    /// The bed's copy of `tests/hosts/boot`.
     pub(super) fn boot_script(&self) -> PathBuf {
-        self.dir.join("boot.sh")
+        self.dir.join("boot")
     }
 
     /// Names and places of host `number` (from 1).
@@ -78,19 +72,12 @@ impl Layout {
         HostLayout {
             number,
             name: format!("h{number}"),
-            namespace: format!("{}-h{number}", self.tag()),
-            port: format!("h{number}"),
             address: format!("{NET}.{}", 10 + number),
             ipv6_address: format!("{NET6}::{}", 10 + number),
             mac: format!("02:5b:00:00:00:{number:02x}"),
             dir: self.dir.join(format!("h{number}")),
-            cgroup: format!("{}/h{number}", self.cgroup()),
+            cgroup: format!("shoal-bed-{}-h{number}", self.tag()),
         }
-    }
-
-    /// The cgroup above all hosts' cgroups, relative to a hierarchy's root.
-    pub fn cgroup(&self) -> String {
-        format!("shoal-bed/{}", self.tag())
     }
 }
 
@@ -99,12 +86,8 @@ impl Layout {
 pub struct HostLayout {
     /// From 1.
     pub number: usize,
-    /// `h1`: the hostname.
+    /// The hostname, such as `h1`. Also the name of the host's switch port.
     pub name: String,
-    /// The network namespace.
-    pub namespace: String,
-    /// The cable's end in the switch namespace.
-    pub port: String,
     /// The host's address.
     pub address: String,
     /// Its IPv6 address.
@@ -113,16 +96,11 @@ pub struct HostLayout {
     pub mac: String,
     /// The host's folder.
     pub dir: PathBuf,
-    /// The host's cgroup, relative to a hierarchy's root.
+    /// The host's cgroup. It is at the top of each hierarchy, so every host gets an equal share of the CPU.
     pub cgroup: String,
 }
 
 impl HostLayout {
-    /// Where a path of the host's own disk lies outside (`/var/lib/shoal/…`, `/var/lib/docker/…`, `/etc/shoal/…`).
-    pub fn own(&self, path: &str) -> PathBuf {
-        self.dir.join("own").join(path.trim_start_matches('/'))
-    }
-
     /// The file with the number of the host's first process, as the machine sees it.
     pub fn pid_file(&self) -> PathBuf {
         self.dir.join("pid")

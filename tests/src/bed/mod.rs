@@ -1,39 +1,28 @@
-//! A bed of several hosts on one Linux machine: each host owns its namespaces, its Docker Engine, its disk and
-//! its address on a switch. Beds with different names run side by side; a bed goes with its [`Bed`] value, and
-//! a bed whose owner died goes when the next one is made. Needs root. The bed knows Docker and units, and only
-//! [`package`] knows Shoal.
+//! A test bed: several Debian hosts on one Linux machine, each with its own namespaces, systemd, Docker Engine, disk and
+//! address on a switch. Beds run side by side and need root. Dropping a [`Bed`] removes it, and a bed whose owner died is
+//! removed when the next one is created. Only [`package`] knows about Shoal.
 
+mod capacity;
 mod cgroup;
 mod host;
 pub mod image;
-pub mod init;
 mod layout;
 pub mod package;
-mod process;
 pub mod registry;
+pub mod roots;
 mod run;
-mod store;
 pub mod swarm;
 mod switch;
-pub mod systemctl;
-pub mod unit;
-mod unit_files;
 
 use std::path::PathBuf;
+use std::sync::Once;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use capacity::Permit;
 pub use host::{EXEC_WITHIN, Host};
 pub use layout::{Layout, MAX_HOSTS};
+pub use roots::Engine;
 pub use run::{BedError, Output, Result, must, run, wait_for};
-
-/// Whether hosts have an Engine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Engine {
-    /// Every host runs one from its first boot.
-    Present,
-    /// None does (for tests of the installation).
-    Absent,
-}
 
 /// Whether the Engines keep containers running while they restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,12 +36,12 @@ pub enum LiveRestore {
 /// What can be chosen about a bed.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Whether hosts have an Engine.
-    pub engine: Engine,
+    /// The Engines of hosts 1, 2 and so on. The list repeats.
+    pub engines: Vec<Engine>,
     /// The Engines' live-restore.
     pub live_restore: LiveRestore,
-    /// More flags for every Engine, separated by spaces.
-    pub engine_flags: String,
+    /// The CPU that the test's own load needs, as a number of idle hosts. That many fewer hosts run beside it.
+    pub extra_load: usize,
     /// One machine id for all hosts (a cloned disk); `None` gives each its own.
     pub machine_id: Option<String>,
 }
@@ -60,9 +49,9 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            engine: Engine::Present,
+            engines: Engine::defaults(),
             live_restore: LiveRestore::On,
-            engine_flags: String::new(),
+            extra_load: 0,
             machine_id: None,
         }
     }
@@ -82,6 +71,7 @@ pub struct Bed {
     hosts: Vec<Host>,
     options: Options,
     at_drop: AtDrop,
+    permit: Option<Permit>,
 }
 
 impl Bed {
@@ -90,16 +80,30 @@ impl Bed {
         Self::with(count, &Options::default())
     }
 
-    /// A bed of `count` running hosts.
+    /// A bed with one running host for each of `engines`.
+    pub fn of(engines: &[Engine]) -> Result<Self> {
+        let options = Options {
+            engines: engines.to_vec(),
+            ..Options::default()
+        };
+        Self::with(engines.len(), &options)
+    }
+
+    /// A bed of `count` running hosts. Waits until the machine has capacity for them.
     pub fn with(count: usize, options: &Options) -> Result<Self> {
         static MADE: AtomicUsize = AtomicUsize::new(0);
-        clean_up_orphans()?;
+        static CLEAN_UP: Once = Once::new();
+        let mut cleaned = Ok(());
+        CLEAN_UP.call_once(|| cleaned = clean_up_orphans());
+        cleaned?;
+        let permit = Permit::acquire(count + options.extra_load);
         let serial = MADE.fetch_add(1, Ordering::Relaxed);
-        let bed = Self::make(
+        let mut bed = Self::make(
             &format!("b{}x{serial}", std::process::id()),
             options,
             AtDrop::Purge,
         )?;
+        bed.permit = Some(permit);
         bed.grow(count)
     }
 
@@ -123,23 +127,18 @@ impl Bed {
         }
         let options = Options::default();
         let numbers = (1..=MAX_HOSTS).take_while(|number| layout.host(*number).dir.exists());
-        let hosts = numbers
-            .map(|number| Host::new(&layout, number, &options))
-            .collect();
+        let hosts = numbers.map(|number| Host::new(&layout, number)).collect();
         Ok(Self {
             layout,
             hosts,
             options,
             at_drop: AtDrop::Keep,
+            permit: None,
         })
     }
 
     fn make(name: &str, options: &Options, at_drop: AtDrop) -> Result<Self> {
-        if !rustix::process::geteuid().is_root() {
-            return Err(BedError::Refused(
-                "a bed makes namespaces and runs Engines: run it as root".into(),
-            ));
-        }
+        roots::build("hosts")?;
         let layout = Layout::named(name);
         run::make_dir(&layout.dir)?;
         run::write(&layout.owner_file(), owner(at_drop)?)?;
@@ -148,13 +147,9 @@ impl Bed {
             hosts: Vec::new(),
             options: options.clone(),
             at_drop,
+            permit: None,
         };
-        run::write(&bed.layout.boot_script(), include_str!("boot.sh"))?;
-        let program = bed.layout.program();
-        std::fs::copy(find_program()?, &program).map_err(|source| BedError::File {
-            path: program,
-            source,
-        })?;
+        run::write(&bed.layout.boot_script(), include_str!("../../hosts/boot"))?;
         switch::up(&bed.layout)?;
         Ok(bed)
     }
@@ -167,7 +162,9 @@ impl Bed {
             )));
         }
         for number in self.hosts.len() + 1..=count {
-            self.hosts.push(Host::new(&self.layout, number, &self.options));
+            let host = Host::new(&self.layout, number);
+            host.create(&self.options)?;
+            self.hosts.push(host);
         }
         self.boot_all()?;
         Ok(self)
@@ -246,9 +243,7 @@ impl Bed {
     /// Cuts all power and removes namespaces and cgroups; the disks stay.
     pub fn down(&self) -> Result<()> {
         self.power_off_all()?;
-        switch::down(&self.layout)?;
-        cgroup::remove(&self.layout.cgroup());
-        Ok(())
+        switch::down(&self.layout)
     }
 
     /// [`Bed::down`], and the disks go too.
@@ -328,17 +323,4 @@ fn remove_dir(layout: &Layout) -> Result<()> {
             path: layout.dir.clone(),
             source,
         })
-}
-
-/// The `bed` program, beside the running one or (for a test) in the folder above.
-fn find_program() -> Result<PathBuf> {
-    let running = std::env::current_exe().map_err(|source| BedError::File {
-        path: PathBuf::from("/proc/self/exe"),
-        source,
-    })?;
-    let folders = running.ancestors().skip(1).take(2);
-    let mut candidates = folders.map(|folder| folder.join("bed"));
-    candidates.find(|path| path.is_file()).ok_or_else(|| {
-        BedError::Refused("the program `bed` is not built: cargo build --package shoal-tests --bins".into())
-    })
 }

@@ -54,14 +54,21 @@ fn pack(profile: &str) -> Result<PathBuf> {
     Ok(PathBuf::from(last))
 }
 
-/// Lays the package into `shoal-package` on `host` and runs its `install.sh` with `arguments`.
-pub fn install(host: &Host, arguments: &str) -> Result<Output> {
+/// Unpacks the package into `/root/shoal-package` on `host`. Tests may change everything in it but the programs, which all
+/// hosts share.
+pub fn unpack(host: &Host) -> Result<()> {
     let from = unpacked()?;
-    // All but the programs is the host's own, for tests that change it.
-    host.exec_within(INSTALL_WITHIN, &format!(
+    host.sh(&format!(
         "rm -rf shoal-package && mkdir shoal-package && tar -C {from} --exclude ./bin -c . | tar -C shoal-package -x \
-         && ln -s {from}/bin shoal-package/bin && shoal-package/install.sh {arguments}"
+         && ln -s {from}/bin shoal-package/bin"
     ))
+    .map(drop)
+}
+
+/// Unpacks the package on `host` and runs its `install.sh` with `arguments`.
+pub fn install(host: &Host, arguments: &str) -> Result<Output> {
+    unpack(host)?;
+    host.exec_within(INSTALL_WITHIN, &format!("shoal-package/install.sh {arguments}"))
 }
 
 /// A folder that all hosts see, with what is in the tarball. Once for each tarball: on every host it was a sixth of all work.
@@ -69,7 +76,8 @@ fn unpacked() -> Result<String> {
     const UNPACK: &str = r#"set -e; mkdir -p "$2"; exec 9<"$2"; flock 9
         to="$2/$(stat -c %s-%Y "$1")"
         if ! [ -d "$to" ]; then
-          rm -rf "$2"/*; mkdir "$to.new"; tar -C "$to.new" --strip-components=1 -xzf "$1"; mv "$to.new" "$to"
+          find "$2" -mindepth 1 -maxdepth 1 -mmin +120 -exec rm -rf {} +
+          rm -rf "$to.new"; mkdir "$to.new"; tar -C "$to.new" --strip-components=1 -xzf "$1"; touch "$to.new"; mv "$to.new" "$to"
         fi
         printf %s "$to""#;
     let (tarball, folder) = (tarball()?, Layout::root().join("package"));

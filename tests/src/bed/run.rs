@@ -5,8 +5,10 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How often [`wait_for`] looks.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// The first and the longest pause between two polls of [`wait_for`]. Most polls start processes, so fast polling would
+/// take the CPU from the hosts.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_millis(700);
 
 /// What can go wrong on a bed. Each message names the command or the file.
 #[derive(thiserror::Error)]
@@ -145,7 +147,7 @@ pub fn wait_for<T>(
                 seen,
             });
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep((start.elapsed() / 4).clamp(FIRST_PAUSE, LONGEST_PAUSE));
     }
 }
 

@@ -1,106 +1,42 @@
-//! The bed's network: a switch (a bridge in a namespace of its own) and one cable per host.
+//! The bed's switch: a bridge in its own network namespace. Each host connects itself when it boots.
 
-use super::layout::{HostLayout, Layout, NET, NET6};
+use super::layout::{HostLayout, Layout, NET6};
 use super::run::{Result, must, run};
 
-/// Makes the switch unless it is there.
+/// Creates the switch unless it exists.
 pub(super) fn up(layout: &Layout) -> Result<()> {
     let switch = layout.switch();
     if namespace_exists(&switch) {
         return Ok(());
     }
     must("ip", &["netns", "add", &switch])?;
-    must("ip", &["-n", &switch, "link", "set", "lo", "up"])?;
-    must("ip", &["-n", &switch, "link", "add", "br0", "type", "bridge"])?;
-    must("ip", &["-n", &switch, "link", "set", "br0", "up"])?;
-    must(
-        "ip",
-        &[
-            "-n",
-            &switch,
-            "addr",
-            "add",
-            &format!("{}/24", layout.switch_address()),
-            "dev",
-            "br0",
-        ],
-    )?;
-    add_ipv6(&switch, "br0", &format!("{NET6}::1"))
-}
-
-/// An address that can be used at once: nobody else on the switch has it.
-fn add_ipv6(namespace: &str, device: &str, address: &str) -> Result<()> {
-    let address = format!("{address}/64");
-    must(
-        "ip",
-        &["-n", namespace, "addr", "add", &address, "dev", device, "nodad"],
-    )?;
-    Ok(())
-}
-
-/// Makes a host's namespace and cable anew: what a host knew about its network is gone after a power cut.
-pub(super) fn cable(layout: &Layout, host: &HostLayout) -> Result<()> {
-    unwire(layout, host)?;
-    let (switch, own) = (layout.switch(), host.namespace.as_str());
-    must("ip", &["netns", "add", own])?;
-    must(
-        "ip",
-        &[
-            "-n", &switch, "link", "add", &host.port, "type", "veth", "peer", "name", "eth0", "address",
-            &host.mac, "netns", own,
-        ],
-    )?;
-    must(
-        "ip",
-        &["-n", &switch, "link", "set", &host.port, "master", "br0", "up"],
-    )?;
-    must("ip", &["-n", own, "link", "set", "lo", "up"])?;
-    must(
-        "ip",
-        &[
-            "-n",
-            own,
-            "addr",
-            "add",
-            &format!("{}/24", host.address),
-            "dev",
-            "eth0",
-        ],
-    )?;
-    add_ipv6(own, "eth0", &host.ipv6_address)?;
-    must("ip", &["-n", own, "link", "set", "eth0", "up"])?;
-    must(
-        "ip",
-        &["-n", own, "route", "add", "default", "via", &format!("{NET}.1")],
-    )?;
-    let gateway = format!("{NET6}::1");
-    must(
-        "ip",
-        &["-n", own, "-6", "route", "add", "default", "via", &gateway],
-    )?;
-    Ok(())
-}
-
-/// Plugs or unplugs a host's cable, at the switch's end.
-pub(super) fn set_link(layout: &Layout, host: &HostLayout, state: &str) -> Result<()> {
-    must("ip", &["-n", &layout.switch(), "link", "set", &host.port, state])?;
-    Ok(())
-}
-
-/// Removes a host's cable and namespace, if they are there.
-pub(super) fn unwire(layout: &Layout, host: &HostLayout) -> Result<()> {
-    // Deleting one end deletes the other; an absent cable is what was asked for.
-    run("ip", &["-n", &layout.switch(), "link", "del", &host.port])?;
-    if namespace_exists(&host.namespace) {
-        must("ip", &["netns", "del", &host.namespace])?;
+    for command in [
+        "link set lo up".to_owned(),
+        // A fixed MAC address, because a bridge otherwise takes the lowest one of its ports and changes with them.
+        "link add br0 address 02:5b:00:00:01:00 up type bridge".to_owned(),
+        format!("address add {}/24 dev br0", layout.switch_address()),
+        format!("address add {NET6}::1/64 dev br0 nodad"),
+    ] {
+        let arguments: Vec<&str> = ["-n", &switch].into_iter().chain(command.split(' ')).collect();
+        must("ip", &arguments)?;
     }
     Ok(())
 }
 
-/// Removes the switch, if it is there.
+/// Sets a host's switch port `up` or `down`.
+pub(super) fn set_link(layout: &Layout, host: &HostLayout, state: &str) -> Result<()> {
+    must("ip", &["-n", &layout.switch(), "link", "set", &host.name, state]).map(drop)
+}
+
+/// Deletes a host's switch port if it exists. The kernel destroys a dead host's namespace only after a delay.
+pub(super) fn disconnect(layout: &Layout, host: &HostLayout) -> Result<()> {
+    run("ip", &["-n", &layout.switch(), "link", "delete", &host.name]).map(drop)
+}
+
+/// Deletes the switch if it exists.
 pub(super) fn down(layout: &Layout) -> Result<()> {
     if namespace_exists(&layout.switch()) {
-        must("ip", &["netns", "del", &layout.switch()])?;
+        must("ip", &["netns", "delete", &layout.switch()])?;
     }
     Ok(())
 }

@@ -1,11 +1,10 @@
-//! The bed's command line: `cargo bed up 3`, then `cargo bed exec 2 docker ps`, and so on. Also what runs inside the
-//! hosts: `init` is their first process, `systemctl` and `journalctl` are its clients.
+//! The bed's command line: `cargo bed up 3`, then `cargo bed exec 2 docker ps`, and so on.
 
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::{Parser, Subcommand};
-use shoal_tests::bed::{Bed, Layout, Output, clean_up_orphans, image, init, package, systemctl};
+use shoal_tests::bed::{Bed, Layout, Output, clean_up_orphans, image, package};
 
 #[derive(Parser)]
 #[command(
@@ -68,21 +67,6 @@ enum Command {
         #[arg(long)]
         purge: bool,
     },
-    /// Run as a host's first process.
-    #[command(hide = true)]
-    Init,
-    /// Stand in for systemctl inside a host.
-    #[command(hide = true, disable_help_flag = true)]
-    Systemctl {
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        words: Vec<String>,
-    },
-    /// Stand in for journalctl inside a host.
-    #[command(hide = true, disable_help_flag = true)]
-    Journalctl {
-        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
-        words: Vec<String>,
-    },
 }
 
 fn main() -> anyhow::Result<ExitCode> {
@@ -90,9 +74,6 @@ fn main() -> anyhow::Result<ExitCode> {
     let bed = || Bed::open(&name);
     let done = |()| ExitCode::SUCCESS;
     match command {
-        Command::Init => Ok(init::run().map(done)?),
-        Command::Systemctl { words } => Ok(exit_code(systemctl::systemctl(&words)?)),
-        Command::Journalctl { words } => Ok(exit_code(systemctl::journalctl(&words)?)),
         Command::Up { count, with } => up(&name, count, with).map(done),
         Command::Exec { host, command } => show(&on(&bed()?, host)?.exec(&command.join(" "))?),
         Command::Link {

@@ -1,0 +1,29 @@
+//! Tests of the packaged programs on beds of Debian hosts with real systemd and real Docker Engines. They need root.
+
+mod addresses;
+mod bed;
+mod beside;
+mod command_line;
+mod context;
+mod doctor;
+mod dual;
+mod encrypted;
+mod engine;
+mod first;
+mod flags;
+mod guide;
+mod history;
+mod ingress;
+mod install;
+mod job;
+mod keys;
+mod membership;
+mod mesh;
+mod names;
+mod network;
+mod one_host;
+mod preflight;
+mod stacks;
+mod state;
+mod three_hosts;
+mod traffic;
