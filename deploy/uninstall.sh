@@ -133,9 +133,9 @@ if [ "${1:-}" = --purge ]; then
   [ "$(stat -c %m "$secrets" 2>/dev/null)" != "$secrets" ] || umount "$secrets"
   for folder in /var/lib/shoal /etc/shoal /run/shoal; do
     [ -d "$folder" ] || continue
-    find "$folder" -mindepth 1 -delete
-    # A disk of its own that is mounted there stays, empty.
-    rmdir "$folder" 2>/dev/null || true
+    find "$folder" -mindepth 1 ! -type d -delete
+    # Mount points cannot be removed. They stay, empty.
+    find "$folder" -depth -type d -exec rmdir {} + 2>/dev/null || true
   done
   say "state removed"
 else
