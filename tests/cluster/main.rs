@@ -17,6 +17,7 @@ mod ingress;
 mod install;
 mod job;
 mod keys;
+mod manager_host;
 mod membership;
 mod mesh;
 mod names;
