@@ -9,6 +9,7 @@ mod doctor;
 mod dual;
 mod encrypted;
 mod engine;
+mod firewall;
 mod first;
 mod flags;
 mod guide;

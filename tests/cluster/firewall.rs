@@ -1,0 +1,94 @@
+//! Nodes under real host firewalls: firewalld as Debian ships it, and a ruleset that the nftables service flushes.
+
+use std::time::Duration;
+
+use shoal_tests::bed::{Bed, Engine, Host, Output, Result, image, wait_for};
+use shoal_tests::cluster::Cluster;
+
+const DEADLINE: Duration = Duration::from_secs(180);
+const PURGE: &str = "/usr/local/lib/shoal/uninstall.sh --purge";
+/// Each request picks one of two tasks at random, so 30 requests reach both.
+const REQUESTS: &str = "--count 30 --fresh yes --wait 2000";
+
+/// Waits until both tasks of the service `web` answer every request: from each task, and from outside through each node.
+fn wait_for_traffic(cluster: &Cluster) -> Result<()> {
+    let both_answer = |output: Result<String>| {
+        let output = output.map_err(|error| error.to_string())?;
+        let tasks: std::collections::BTreeSet<_> =
+            output.lines().map(|line| line.split(' ').next()).collect();
+        if tasks.len() == 2 && !output.contains("lost") {
+            Ok(())
+        } else {
+            Err(output.clone())
+        }
+    };
+    let task = "$(docker ps --quiet --filter label=com.docker.swarm.service.name=web)";
+    let client = image::traffic()?;
+    for host in cluster.bed.hosts() {
+        let inside = format!("docker exec {task} traffic ask --tcp web:9000 {REQUESTS}");
+        wait_for(&format!("the overlay from {}", host.name()), DEADLINE, || {
+            both_answer(host.sh(&inside))
+        })?;
+        let outside = format!(
+            "{} ask --tcp {}:9000 {REQUESTS}",
+            client.display(),
+            host.address()
+        );
+        wait_for(
+            &format!("the published port on {}", host.name()),
+            DEADLINE,
+            || both_answer(cluster.bed.at_switch(&outside).and_then(Output::ok)),
+        )?;
+    }
+    Ok(())
+}
+
+fn wait_for_clean_firewalld(host: &Host) -> Result<()> {
+    let is_clean =
+        "firewall-cmd --state && ! nft list ruleset | grep -i shoal && ! grep -ri shoal /etc/firewalld";
+    host.wait_sh("firewalld without Shoal's objects", DEADLINE, is_clean)
+        .map(drop)
+}
+
+#[test]
+fn firewalld_passes_cluster_traffic_and_is_left_clean() -> Result<()> {
+    let bed = Bed::of(&[Engine::V26, Engine::V28])?;
+    image::load(bed.hosts())?;
+    for host in bed.hosts() {
+        host.apt_install("firewalld")?;
+        host.sh("systemctl start firewalld && firewall-cmd --permanent --add-port=4600/tcp && firewall-cmd --reload")?;
+        host.sh("nft list table inet firewalld | grep 'flags owner'")?;
+    }
+    let cluster = Cluster::form(bed, 1)?;
+    let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));
+    cluster.ok("network create front")?;
+    cluster.ok("service create --name web --mode global --network front -p 9000:9000 --no-resolve-image shoal/traffic:1")?;
+    wait_for_traffic(&cluster)?;
+    for host in cluster.bed.hosts() {
+        host.sh("firewall-cmd --reload && firewall-cmd --get-active-zones | grep -x shoal")?;
+    }
+    wait_for_traffic(&cluster)?;
+    let report = manager.wait_sh("a clean report from the doctor", DEADLINE, "shoal network doctor")?;
+    assert!(report.contains("h2 keeps: firewalld: zone shoal"), "{report}");
+    worker.sh("shoal-agent leave")?;
+    wait_for_clean_firewalld(worker)?;
+    manager.sh(PURGE)?;
+    wait_for_clean_firewalld(manager)
+}
+
+#[test]
+fn a_flushed_ruleset_names_the_remedy_and_purge_leaves_no_bridge() -> Result<()> {
+    let cluster = Cluster::new(1, 1)?;
+    let host = cluster.bed.host(1);
+    host.sh("systemctl restart nftables")?;
+    cluster.ok("network create front")?;
+    cluster.ok("service create --detach --name web --network front --no-resolve-image shoal/traffic:1")?;
+    let hint = "shoal service ps --no-trunc web | grep 'run `systemctl restart docker`'";
+    host.wait_sh("the remedy in the task's status", DEADLINE, hint)?;
+    host.sh("systemctl restart docker")?;
+    cluster.wait_running("web", 1, DEADLINE)?;
+    host.sh(PURGE)?;
+    let links = host.sh("ip -brief link")?;
+    assert!(!links.contains("shl"), "{links}");
+    Ok(())
+}
