@@ -22,20 +22,27 @@ fn told(cluster: &Cluster, command: &str, code: i32, says: &[&str]) -> Result<St
     )))
 }
 
-#[test]
-fn bad_input_is_refused_in_words_that_say_what_to_do() -> Result<()> {
+shoal_tests::scenarios!(
+    bad_input,
+    cluster_with_two_services,
+    [
+        names_that_are_wrong,
+        tokens_and_managers,
+        specs_that_cannot_be,
+        files_that_are_malformed,
+        limits,
+        images_that_are_not_there,
+        ports_that_are_taken,
+        words_to_an_update,
+        every_exit_code,
+    ]
+);
+
+fn cluster_with_two_services() -> Result<Cluster> {
     let cluster = Cluster::new(1, 1)?;
     cluster.ok("service create --name web --no-resolve-image -p 8000:8000 shoal/web:1")?;
     cluster.ok("service create --name idle --no-resolve-image --detach shoal/idle:1")?;
-    names_that_are_wrong(&cluster)?;
-    tokens_and_managers(&cluster)?;
-    specs_that_cannot_be(&cluster)?;
-    files_that_are_malformed(&cluster)?;
-    limits(&cluster)?;
-    images_that_are_not_there(&cluster)?;
-    ports_that_are_taken(&cluster)?;
-    words_to_an_update(&cluster)?;
-    every_exit_code(&cluster)
+    Ok(cluster)
 }
 
 /// Scripts rely on the numbers. Of 7 `a_day_of_an_operator` tells.
@@ -411,9 +418,32 @@ fn ports_that_are_taken(cluster: &Cluster) -> Result<()> {
     cluster.ok("service rm no").map(drop)
 }
 
-#[test]
-fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere() -> Result<()> {
-    let cluster = Cluster::new(1, 1)?;
+shoal_tests::scenarios!(
+    waiting,
+    one_node,
+    [
+        waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere,
+        services_wait_for_each_other,
+        a_failure_shows_its_reason_and_last_words,
+    ]
+);
+
+shoal_tests::scenarios!(
+    daily_use,
+    one_node,
+    [
+        a_day_of_an_operator,
+        logs_are_followed_and_had_of_one_task,
+        one_command_runs_as_if_it_were_here,
+        an_interrupted_update_goes_on,
+    ]
+);
+
+fn one_node() -> Result<Cluster> {
+    Cluster::new(1, 1)
+}
+
+fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere(cluster: &Cluster) -> Result<()> {
     let mut file = "services:\n".to_owned();
     for number in 1..=8 {
         file += &format!("  svc{number}:\n    image: shoal/idle:1\n    deploy: {{replicas: 2}}\n");
@@ -422,7 +452,7 @@ fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere() -> Result<()>
     // A small window still shows all services, a line each.
     let deploy = "stty cols 50 rows 10; shoal stack deploy --resolve-image never -c /root/many.yaml many";
     let on = |term: &str| format!("TERM={term} script -qec '{deploy}' /dev/null");
-    let seen = told(&cluster, &on("xterm"), 0, &["converged"])?;
+    let seen = told(cluster, &on("xterm"), 0, &["converged"])?;
     for number in 1..=8 {
         assert!(
             seen.contains(&format!("many_svc{number}  2/2 running")),
@@ -430,7 +460,7 @@ fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere() -> Result<()>
         );
     }
     // A terminal that cannot move its cursor is told line by line.
-    told(&cluster, &on("dumb"), 0, &["many_svc8: 2/2 running", "converged"])?;
+    told(cluster, &on("dumb"), 0, &["many_svc8: 2/2 running", "converged"])?;
     // Elsewhere: news only, one line each, on standard error; ids on standard output.
     let out = cluster.shoal("service create --name lone --no-resolve-image shoal/idle:1")?;
     assert_eq!(out.stdout.lines().count(), 1, "{}", out.text());
@@ -452,11 +482,7 @@ fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere() -> Result<()>
     // A removal has ended when the containers have.
     cluster.ok("stack rm many")?;
     assert!(cluster.running("many_svc1")?.is_empty());
-    services_wait_for_each_other(&cluster)?;
-    a_failure_shows_its_reason_and_last_words(&cluster)?;
-    logs_are_followed_and_had_of_one_task(&cluster)?;
-    one_command_runs_as_if_it_were_here(&cluster)?;
-    an_interrupted_update_goes_on(&cluster)
+    Ok(())
 }
 
 /// `shoal run`: output, exit code, and nothing left afterwards.
@@ -592,30 +618,40 @@ fn an_interrupted_update_goes_on(cluster: &Cluster) -> Result<()> {
     })
 }
 
-#[test]
-fn credentials_kept_in_the_cluster_serve_a_later_reschedule() -> Result<()> {
-    let cluster = Cluster::new(2, 1)?;
-    // Another story, that needs two hosts as well.
-    commands_run_beside_a_task_of_another_node(&cluster)?;
+shoal_tests::scenarios!(
+    across_nodes,
+    two_nodes,
+    [
+        a_volume_is_saved_lost_and_brought_back_equal,
+        commands_run_beside_a_task_of_another_node,
+        credentials_kept_in_the_cluster_serve_a_later_reschedule,
+    ]
+);
+
+fn two_nodes() -> Result<Cluster> {
+    Cluster::new(2, 1)
+}
+
+fn credentials_kept_in_the_cluster_serve_a_later_reschedule(cluster: &Cluster) -> Result<()> {
     let registry = Registry::start(&cluster.bed, 5000, Access::Password)?;
     let address = registry.address().to_owned();
     let one = registry.push(cluster.bed.host(1), "shoal/web:1")?;
     let login = format!("echo {PASSWORD} | shoal registry login -u {USER} --password-stdin {address}");
-    told(&cluster, &login, 0, &[&address])?;
-    told(&cluster, "shoal registry ls", 0, &[&address, USER])?;
+    told(cluster, &login, 0, &[&address])?;
+    told(cluster, "shoal registry ls", 0, &[&address, USER])?;
     let create = format!("service create --name web --constraint node.hostname==h1 {one}");
     cluster.ok(&create)?;
     // The tag became a digest once; every task of the revision has it.
-    told(&cluster, "shoal service inspect web", 0, &["web:1@sha256:"])?;
+    told(cluster, "shoal service inspect web", 0, &["web:1@sha256:"])?;
     cluster.ok("service update --constraint-rm node.hostname==h1 --constraint-add node.hostname==h2 web")?;
     let moved = cluster.wait_running("web", 1, SOON)?;
     assert_eq!(
         moved[0].host, 2,
         "pulled with the cluster's credentials where nobody logged in"
     );
-    a_digest_is_looked_up_when_asked(&cluster, &registry)?;
+    a_digest_is_looked_up_when_asked(cluster, &registry)?;
     told(
-        &cluster,
+        cluster,
         &format!("shoal registry logout {address}"),
         0,
         &[&address],
@@ -625,7 +661,7 @@ fn credentials_kept_in_the_cluster_serve_a_later_reschedule() -> Result<()> {
     for host in cluster.bed.hosts() {
         host.sh("docker image prune -af")?;
     }
-    credentials_of_the_workstation(&cluster, &address)
+    credentials_of_the_workstation(cluster, &address)
 }
 
 /// `shoal exec`, with pipes, with a terminal, and what is left when its operator goes.
@@ -812,9 +848,7 @@ fn a_volume_in_use_is_kept(cluster: &Cluster, backup: &str) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_volume_is_saved_lost_and_brought_back_equal() -> Result<()> {
-    let cluster = Cluster::new(2, 1)?;
+fn a_volume_is_saved_lost_and_brought_back_equal(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     host.put("/root/keep.yaml", KEEP)?;
     let deploy = "stack deploy --resolve-image never -c /root/keep.yaml keep";
@@ -824,34 +858,34 @@ fn a_volume_is_saved_lost_and_brought_back_equal() -> Result<()> {
     cluster.ok("node update --availability active h1")?;
     let see = "cd /data; stat -c \"%u %g %a\" . large; sha256sum large dump";
     in_db(
-        &cluster,
+        cluster,
         "cd /data; dd if=/dev/urandom of=large bs=1M count=20; chown -R 70:71 .; chmod 700 . large",
     )?;
 
     let file = "/root/keep.tar.gz";
     let backup = format!("shoal volume backup -o {file} keep_data");
-    a_volume_in_use_is_kept(&cluster, &backup)?;
+    a_volume_in_use_is_kept(cluster, &backup)?;
     let dump =
         format!("{backup} --before 'date > /data/dump; chown 70 /data/dump' --after 'touch /data/after'");
-    told(&cluster, &dump, 0, &["whole and checked"])?;
-    in_db(&cluster, "test -f /data/after")?;
-    let before = in_db(&cluster, see)?;
+    told(cluster, &dump, 0, &["whole and checked"])?;
+    in_db(cluster, "test -f /data/after")?;
+    let before = in_db(cluster, see)?;
     told(
-        &cluster,
+        cluster,
         &format!("tar -tzf {file}"),
         0,
         &["data/large", "data/dump"],
     )?;
 
     told(
-        &cluster,
+        cluster,
         "shoal stack rm keep",
         0,
         &["kept with its data: volume keep_data on node h2"],
     )?;
     let restore = format!("shoal volume restore keep_data {file}");
-    told(&cluster, &restore, 1, &["is not empty", "--replace"])?;
-    told(&cluster, "shoal volume rm --force keep_data", 0, &["keep_data"])?;
+    told(cluster, &restore, 1, &["is not empty", "--replace"])?;
+    told(cluster, "shoal volume rm --force keep_data", 0, &["keep_data"])?;
     assert!(
         !cluster
             .bed
@@ -861,21 +895,21 @@ fn a_volume_is_saved_lost_and_brought_back_equal() -> Result<()> {
     );
     host.sh(&format!("head -c 5000000 {file} > /root/half.tar.gz"))?;
     told(
-        &cluster,
+        cluster,
         "shoal volume restore --node h2 keep_data /root/half.tar.gz",
         2,
         &["it is cut off"],
     )?;
-    told(&cluster, &restore, 1, &["say --node"])?;
-    told(&cluster, &format!("{restore} --node h2"), 0, &["keep_data"])?;
+    told(cluster, &restore, 1, &["say --node"])?;
+    told(cluster, &format!("{restore} --node h2"), 0, &["keep_data"])?;
     cluster.ok(deploy)?;
     assert_eq!(
-        in_db(&cluster, see)?,
+        in_db(cluster, see)?,
         before,
         "the task went to its data, which is what it was"
     );
 
-    told(&cluster, "shoal stack rm --volumes --force keep", 0, &["keep"])?;
+    told(cluster, "shoal stack rm --volumes --force keep", 0, &["keep"])?;
     for host in cluster.bed.hosts() {
         assert!(!host.sh("docker volume ls -q")?.contains("keep_data"));
     }
@@ -947,9 +981,7 @@ fn services_wait_for_each_other(cluster: &Cluster) -> Result<()> {
 }
 
 /// What an operator asks for every day, of a stack with a secret and a config that is a template.
-#[test]
-fn a_day_of_an_operator() -> Result<()> {
-    let cluster = Cluster::new(1, 1)?;
+fn a_day_of_an_operator(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let file = "services:\n  web:\n    image: shoal/idle:1\n    environment: {USER: anna}\n    secrets: [key]\n    \
                 configs: [{source: site, target: /site}]\n    deploy: {replicas: 2}\nsecrets:\n  key: {file: ./key}\nconfigs:\n  \
@@ -958,7 +990,7 @@ fn a_day_of_an_operator() -> Result<()> {
     host.put("/root/key", "one")?;
     let dry = "shoal stack deploy --dry-run --resolve-image never -c /root/day.yaml day";
     told(
-        &cluster,
+        cluster,
         dry,
         0,
         &["its tasks would be on h1 (2)", "--if-revision 0"],
@@ -967,39 +999,39 @@ fn a_day_of_an_operator() -> Result<()> {
         host.put("/root/key", key)?;
         let command =
             format!("shoal stack deploy --if-revision {revision} --pull missing -c /root/day.yaml day");
-        told(&cluster, &command, code, says)
+        told(cluster, &command, code, says)
     };
     deploy("one", 0, 0, &["converged"])?;
     let site = "for c in $(docker ps -q -f label=com.docker.swarm.service.name=day_web); do docker exec $c cat /site; echo; \
                 done | sort";
-    told(&cluster, site, 0, &["anna:one:1\nanna:one:2"])?;
+    told(cluster, site, 0, &["anna:one:1\nanna:one:2"])?;
     deploy("two", 0, 7, &["the plan is stale", "at revision 1 now"])?;
     deploy("two", 1, 0, &["converged"])?;
-    told(&cluster, site, 0, &["anna:two:1\nanna:two:2"])?;
+    told(cluster, site, 0, &["anna:two:1\nanna:two:2"])?;
     let versions = "shoal secret ls --format '{{.Name}} {{json .Versions}} {{join .UsedBy \",\"}}'";
-    told(&cluster, versions, 0, &["day_key [1,2] day_web"])?;
-    told(&cluster, "shoal stack rollback day", 0, &["converged"])?;
-    told(&cluster, site, 0, &["anna:one:1\nanna:one:2"])?;
-    told(&cluster, "shoal secret ls", 0, &["day_web (version 1)"])?;
+    told(cluster, versions, 0, &["day_key [1,2] day_web"])?;
+    told(cluster, "shoal stack rollback day", 0, &["converged"])?;
+    told(cluster, site, 0, &["anna:one:1\nanna:one:2"])?;
+    told(cluster, "shoal secret ls", 0, &["day_web (version 1)"])?;
 
-    told(&cluster, "shoal stack stop day", 0, &["stopped service day_web"])?;
+    told(cluster, "shoal stack stop day", 0, &["stopped service day_web"])?;
     assert_eq!(
         cluster.running("day_web")?.len(),
         0,
         "the command waits for their end"
     );
-    told(&cluster, "shoal stack pull day", 0, &["[1/1] h1 shoal/idle:1"])?;
+    told(cluster, "shoal stack pull day", 0, &["[1/1] h1 shoal/idle:1"])?;
     let told_to_programs = ["\"Type\":\"progress\"", "\"Done\":2", "\"ExitCode\":0"];
     told(
-        &cluster,
+        cluster,
         "shoal stack start --format json day",
         0,
         &told_to_programs,
     )?;
     let events = "shoal events --since 1h --until 0s -f service=day_web";
-    told(&cluster, events, 0, &["running on h1", "scaled from 2 to 0 by"])?;
+    told(cluster, events, 0, &["running on h1", "scaled from 2 to 0 by"])?;
     told(
-        &cluster,
+        cluster,
         "shoal service ls --format '{{.Nmae}}'",
         1,
         &["did you mean Name?"],

@@ -14,8 +14,19 @@ const ASKED: &str = "--count 30 --fresh yes --wait 500";
 /// What host 3 is called later.
 const OTHER_ADDRESS: &str = "10.99.0.93";
 
-#[test]
-fn the_doctor_names_what_is_broken_and_the_rest_comes_back() -> Result<()> {
+shoal_tests::scenarios!(
+    three_nodes,
+    cluster,
+    [
+        a_closed_port_is_named,
+        smaller_packets_between_hosts_are_named,
+        what_the_agent_mends_is_told,
+        an_agent_that_hangs_is_named,
+        a_reboot_an_upgrade_and_another_address_need_no_hand,
+    ]
+);
+
+fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 1)?;
     cluster.ok("network create front")?;
     cluster.ok(
@@ -23,11 +34,7 @@ fn the_doctor_names_what_is_broken_and_the_rest_comes_back() -> Result<()> {
          shoal/traffic:1",
     )?;
     sound(&cluster)?;
-    a_closed_port_is_named(&cluster)?;
-    smaller_packets_between_hosts_are_named(&cluster)?;
-    what_the_agent_mends_is_told(&cluster)?;
-    an_agent_that_hangs_is_named(&cluster)?;
-    a_reboot_an_upgrade_and_another_address_need_no_hand(&cluster)
+    Ok(cluster)
 }
 
 /// Waits until the doctor's words fit.

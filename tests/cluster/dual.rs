@@ -117,19 +117,26 @@ fn is_silent(cluster: &Cluster, from: From, at: &str) -> Result<bool> {
     Ok(!text.contains(" version "))
 }
 
-#[test]
-fn a_stack_is_reached_over_ipv6_where_its_networks_have_it() -> Result<()> {
+shoal_tests::scenarios!(
+    ipv6_stack,
+    cluster,
+    [
+        names_have_ipv6_addresses,
+        every_task_is_reached,
+        networks_are_apart,
+        the_mesh_answers_over_ipv6,
+        lone_tasks_answer_over_ipv6,
+        ports_of_one_kind_answer_in_it_alone,
+    ]
+);
+
+fn cluster() -> Result<Cluster> {
     let bed = Bed::new(OUTSIDE)?;
     image::load(bed.hosts())?;
     let cluster = Cluster::form_with(bed, 1, OUTSIDE - 1)?;
     cluster.bed.host(1).put("/root/dual.yaml", STACK)?;
     cluster.ok("stack deploy --resolve-image never -c /root/dual.yaml dual")?;
-    names_have_ipv6_addresses(&cluster)?;
-    every_task_is_reached(&cluster)?;
-    networks_are_apart(&cluster)?;
-    the_mesh_answers_over_ipv6(&cluster)?;
-    lone_tasks_answer_over_ipv6(&cluster)?;
-    ports_of_one_kind_answer_in_it_alone(&cluster)
+    Ok(cluster)
 }
 
 fn lookup(

@@ -88,8 +88,22 @@ fn on_the_wire(host: &Host, port: u16, story: impl FnOnce() -> Result<()>) -> Re
     Ok((read.trim().parse().unwrap_or(0), sent.trim().parse().unwrap_or(0)))
 }
 
-#[test]
-fn an_encrypted_network_is_reached_read_by_nobody_and_comes_back() -> Result<()> {
+shoal_tests::scenarios!(
+    three_nodes,
+    cluster,
+    [
+        the_mesh_answers_with_the_clients_address,
+        who_seals_is_told,
+        nobody_reads_it,
+        nothing_comes_or_goes_unsealed,
+        blows_end_nothing,
+        a_taken_port_is_told,
+        keys_are_followed,
+        a_removed_node_is_cut_off,
+    ]
+);
+
+fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 1)?;
     cluster.ok("network create --ipv6 open")?;
     cluster.ok("network create --opt encrypted --ipv6 sealed")?;
@@ -101,14 +115,7 @@ fn an_encrypted_network_is_reached_read_by_nobody_and_comes_back() -> Result<()>
         ))?;
     }
     all_reach_all(&cluster, SOON)?;
-    the_mesh_answers_with_the_clients_address(&cluster)?;
-    who_seals_is_told(&cluster)?;
-    nobody_reads_it(&cluster)?;
-    nothing_comes_or_goes_unsealed(&cluster)?;
-    blows_end_nothing(&cluster)?;
-    a_taken_port_is_told(&cluster)?;
-    keys_are_followed(&cluster)?;
-    a_removed_node_is_cut_off(&cluster)
+    Ok(cluster)
 }
 
 /// Of a client outside, whichever node runs the task: two of three are asked, and answer, through the seal.

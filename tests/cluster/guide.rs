@@ -2,61 +2,19 @@
 //! that it names exists.
 
 use std::path::Path;
-use std::time::Duration;
 
-use shoal_tests::bed::{Bed, BedError, Result, image, package};
-use shoal_tests::guide::{blocks, page};
-
-/// The pages whose blocks are run, in reading order.
-const PAGES: [&str; 4] = ["install.md", "first-stack.md", "networks.md", "day-two.md"];
-const BLOCK_WITHIN: Duration = Duration::from_secs(400);
-/// What a failure tells of the cluster.
-const TASKS: &str = "shoal service ls; shoal service ls -q | xargs -n 1 shoal service ps --no-trunc";
+use shoal_tests::bed::{Bed, Result, image, package};
+use shoal_tests::cluster::Cluster;
+use shoal_tests::guide::{page, run_page};
 
 #[test]
 fn the_blocks_of_the_guide_work_in_their_order() -> Result<()> {
     let bed = Bed::new(3)?;
     image::load(bed.hosts())?;
-    let tarball = std::fs::read(package::tarball()?).expect("the package is there");
-    for host in bed.hosts() {
-        host.put("/root/shoal.tar.gz", &tarball)?;
-    }
-    let mut run = 0;
-    for name in PAGES {
-        for block in blocks(&page(name)) {
-            for number in block.hosts {
-                carry_tokens(&bed, number)?;
-                let out = bed
-                    .host(number)
-                    .exec_within(BLOCK_WITHIN, &format!("set -e\n{}", block.commands))?;
-                if !out.success() {
-                    let logs = bed.host(number).log_tail("shoal-manager")
-                        + &bed.host(number).log_tail("shoal-agent")
-                        + &bed.host(1).exec(TASKS)?.text();
-                    return Err(BedError::Refused(format!(
-                        "{name}, on h{number}:\n{}\n-> {:?}\n{}{logs}",
-                        block.commands,
-                        out.code,
-                        out.text()
-                    )));
-                }
-                run += 1;
-            }
-        }
-    }
-    assert!(run > 10, "only {run} blocks were run");
-    Ok(())
-}
-
-/// "Carry the token to the other hosts": as a person does between two blocks.
-fn carry_tokens(bed: &Bed, to: usize) -> Result<()> {
-    for name in ["manager.token", "worker.token"] {
-        let path = format!("/root/{name}");
-        if let (Ok(token), true) = (bed.host(1).get(&path), to != 1) {
-            bed.host(to).put(&path, token)?;
-        }
-    }
-    Ok(())
+    let cluster = Cluster::by_the_guide(bed)?;
+    ["first-stack.md", "networks.md", "day-two.md"]
+        .into_iter()
+        .try_for_each(|name| run_page(&cluster.bed, name))
 }
 
 #[test]

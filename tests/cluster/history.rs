@@ -9,8 +9,8 @@ use std::time::Duration;
 use shoal_tests::bed::{Host, Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
-/// How often the leader is disturbed, where `SHOAL_HISTORY_ROUNDS` says nothing else.
-const ROUNDS: usize = 200;
+/// How often the leader is disturbed. `deploy/test --full` sets `SHOAL_HISTORY_ROUNDS` to 200.
+const ROUNDS: usize = 18;
 const SOON: Duration = Duration::from_secs(60);
 
 /// A short rest after each call leaves something of the machine to the managers, and to other tests.
@@ -59,7 +59,7 @@ fn nothing_acknowledged_is_lost_and_no_read_goes_back() -> Result<()> {
         .ok()
         .and_then(|n| n.parse().ok())
         .unwrap_or(ROUNDS);
-    let cluster = Cluster::new(3, 3)?;
+    let cluster = Cluster::under_load(3, 3)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image shoal/web:1")?;
     let tasks = cluster.wait_running("web", 3, SOON)?;
     let mut loops: Vec<Child> = Vec::new();

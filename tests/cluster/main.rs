@@ -1,6 +1,7 @@
 //! Tests of the packaged programs on beds of Debian hosts with real systemd and real Docker Engines. They need root.
 
 mod addresses;
+mod applications;
 mod bed;
 mod beside;
 mod command_line;

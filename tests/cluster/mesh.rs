@@ -105,6 +105,14 @@ fn cluster() -> Result<Cluster> {
     for network in ["--attachable alpha", "omega", "--internal aa", "--internal bb"] {
         cluster.ok(&format!("network create {network}"))?;
     }
+    for (name, networks, port) in SERVICES {
+        create(
+            &cluster,
+            name,
+            &networks,
+            &format!("-p {port}:9000 -p {port}:9000/udp"),
+        )?;
+    }
     Ok(cluster)
 }
 
@@ -120,17 +128,22 @@ fn create(cluster: &Cluster, name: &str, networks: &[&str], rest: &str) -> Resul
     Ok(())
 }
 
-#[test]
-fn published_ports_find_tasks_whatever_networks_they_are_on() -> Result<()> {
-    let cluster = cluster()?;
-    for (name, networks, port) in SERVICES {
-        create(
-            &cluster,
-            name,
-            &networks,
-            &format!("-p {port}:9000 -p {port}:9000/udp"),
-        )?;
-    }
+shoal_tests::scenarios!(
+    three_nodes,
+    cluster,
+    [
+        published_ports_find_tasks_whatever_networks_they_are_on,
+        internal_ones_call_nobody_outside,
+        a_way_out_that_was_moved_is_told,
+        an_update_may_change_the_networks,
+        ports_on_an_address_answer_there_alone,
+        a_range_is_its_ports,
+        a_client_goes_on_through_another_node,
+        what_is_near_comes_first,
+    ]
+);
+
+fn published_ports_find_tasks_whatever_networks_they_are_on(cluster: &Cluster) -> Result<()> {
     // While all is asked, a container that was started by hand talks to a service on its network.
     let run = cluster.bed.host(2).run_by_hand("alpha")?;
     let mut by_hand = cluster.bed.host(2).spawn(&format!(
@@ -139,8 +152,8 @@ fn published_ports_find_tasks_whatever_networks_they_are_on() -> Result<()> {
          >/tmp/by_hand"
     ))?;
     for (name, _, port) in SERVICES {
-        known_everywhere(&cluster, port, 2)?;
-        every_entry_leads_to_all_tasks(&cluster, name, port)?;
+        known_everywhere(cluster, port, 2)?;
+        every_entry_leads_to_all_tasks(cluster, name, port)?;
     }
     cluster
         .bed
@@ -149,13 +162,7 @@ fn published_ports_find_tasks_whatever_networks_they_are_on() -> Result<()> {
     by_hand.wait().expect("the container ends");
     let said = cluster.bed.host(2).sh("cat /tmp/by_hand")?;
     assert!(names(&said).len() == 2 && !said.contains("lost"), "{said}");
-    internal_ones_call_nobody_outside(&cluster)?;
-    a_way_out_that_was_moved_is_told(&cluster)?;
-    an_update_may_change_the_networks(&cluster)?;
-    ports_on_an_address_answer_there_alone(&cluster)?;
-    a_range_is_its_ports(&cluster)?;
-    a_client_goes_on_through_another_node(&cluster)?;
-    what_is_near_comes_first(&cluster)
+    Ok(())
 }
 
 /// From outside through every node, and on every node by its own address and 127.0.0.1.

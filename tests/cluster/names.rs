@@ -97,9 +97,20 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-#[test]
-fn containers_find_services_by_name() -> Result<()> {
-    let cluster = cluster()?;
+shoal_tests::scenarios!(
+    three_nodes,
+    cluster,
+    [
+        containers_find_services_by_name,
+        a_change_is_seen_everywhere,
+        a_stack_has_short_names,
+        a_container_started_by_hand_asks,
+        behind_a_firewall,
+        outside_names_with_a_dead_agent,
+    ]
+);
+
+fn containers_find_services_by_name(cluster: &Cluster) -> Result<()> {
     for host in cluster.bed.hosts() {
         names_of_services(host)?;
         outside_names(host)?;
@@ -112,11 +123,7 @@ fn containers_find_services_by_name() -> Result<()> {
             "its own resolver is asked"
         );
     }
-    a_change_is_seen_everywhere(&cluster)?;
-    a_stack_has_short_names(&cluster)?;
-    a_container_started_by_hand_asks(&cluster)?;
-    behind_a_firewall(&cluster)?;
-    outside_names_with_a_dead_agent(&cluster)
+    Ok(())
 }
 
 fn names_of_services(host: &Host) -> Result<()> {

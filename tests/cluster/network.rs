@@ -68,18 +68,20 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-#[test]
-fn containers_on_three_hosts_find_each_other() -> Result<()> {
-    let cluster = cluster()?;
-    names_resolve(&cluster)?;
-    every_task_is_reached(&cluster)?;
-    networks_are_apart(&cluster)?;
-    what_was_asked_of_a_network_reaches_each_engine(&cluster)?;
-    the_mesh_answers_everywhere(&cluster)?;
-    a_container_started_by_hand_belongs(&cluster)?;
-    what_is_broken_comes_back(&cluster)?;
-    clients_of_removed_tasks_see_the_end(&cluster)
-}
+shoal_tests::scenarios!(
+    three_nodes,
+    cluster,
+    [
+        names_resolve,
+        every_task_is_reached,
+        networks_are_apart,
+        what_was_asked_of_a_network_reaches_each_engine,
+        the_mesh_answers_everywhere,
+        a_container_started_by_hand_belongs,
+        what_is_broken_comes_back,
+        clients_of_removed_tasks_see_the_end,
+    ]
+);
 
 fn names_resolve(cluster: &Cluster) -> Result<()> {
     for host in HOSTS {

@@ -17,10 +17,8 @@ const A_QUARTER: std::ops::RangeInclusive<u32> = 181..=319;
 /// Answers that each client wants to see on each side of a switch.
 const ANSWERS: usize = 30;
 
-type Story = fn(&Cluster) -> Result<()>;
-
-/// Puts the files of a story on host 1, as an operator has them in a folder.
-fn carry(cluster: &Cluster, story: &str) -> Result<()> {
+/// Copies `stacks/STORY/` to `/root/STORY` on a host.
+pub(crate) fn carry(host: &Host, story: &str) -> Result<()> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("cluster/stacks")
         .join(story);
@@ -30,10 +28,7 @@ fn carry(cluster: &Cluster, story: &str) -> Result<()> {
     {
         let content = std::fs::read(entry.path()).expect("files are read");
         let name = entry.file_name().into_string().expect("names are text");
-        cluster
-            .bed
-            .host(1)
-            .put(&format!("/root/{story}/{name}"), content)?;
+        host.put(&format!("/root/{story}/{name}"), content)?;
     }
     Ok(())
 }
@@ -59,31 +54,29 @@ fn inside(cluster: &Cluster, task: &str, script: &str) -> Result<String> {
         .map(|said| said.trim().to_owned())
 }
 
-#[test]
-fn the_stacks_of_the_usual_tutorials_work() -> Result<()> {
-    let cluster = Cluster::new(3, 1)?;
-    let stories: [(&str, Story); 9] = [
-        ("files for development and production", development_and_production),
-        ("a task that may do next to nothing", guarded),
-        ("a cache that is warmed first", hooks),
-        ("an image that no registry has", homemade),
-        ("an API behind names alone", scaled_api),
-        ("exporters on each node", monitoring),
-        ("a GPU", training),
-        ("a canary", canary),
-        ("two colours", colours),
-    ];
-    for (name, story) in stories {
-        let begun = std::time::Instant::now();
-        story(&cluster)?;
-        println!("{name}: {:.1} s", begun.elapsed().as_secs_f32());
-    }
-    Ok(())
+shoal_tests::scenarios!(
+    tutorials,
+    cluster,
+    [
+        development_and_production,
+        guarded,
+        hooks,
+        homemade,
+        scaled_api,
+        monitoring,
+        training,
+        canary,
+        colours,
+    ]
+);
+
+fn cluster() -> Result<Cluster> {
+    Cluster::new(3, 1)
 }
 
 /// One file for all, one over it for each place, credentials in `.env`, and a service that only some ask for.
 fn development_and_production(cluster: &Cluster) -> Result<()> {
-    carry(cluster, "shop")?;
+    carry(cluster.bed.host(1), "shop")?;
     let sees = "echo \"$VERSION $LOG_LEVEL $DATABASE_URL\"";
     let url = "postgres://shop:pa$$word #1@db:5432/shop";
     deploy(cluster, "shop", "-c compose.yaml -c compose.dev.yaml")?;
@@ -128,7 +121,7 @@ fn development_and_production(cluster: &Cluster) -> Result<()> {
 
 /// Not root, nothing writable but a tmpfs, one capability, and secrets that came from files.
 fn guarded(cluster: &Cluster) -> Result<()> {
-    carry(cluster, "guarded")?;
+    carry(cluster.bed.host(1), "guarded")?;
     deploy(cluster, "guarded", "")?;
     for (script, says) in [
         ("id -u", "1000"),
@@ -151,7 +144,7 @@ fn guarded(cluster: &Cluster) -> Result<()> {
 
 /// The deployment ends when the hooks have, and says so when one fails; the last words are heard before the end.
 fn hooks(cluster: &Cluster) -> Result<()> {
-    carry(cluster, "hooks")?;
+    carry(cluster.bed.host(1), "hooks")?;
     deploy(cluster, "hooks", "")?;
     assert_eq!(
         inside(cluster, "hooks_cache", "cat /tmp/warm")?,
@@ -181,7 +174,7 @@ fn hooks(cluster: &Cluster) -> Result<()> {
 
 /// Each node gets what was built on the first; the same content makes no new tasks, another one does.
 fn homemade(cluster: &Cluster) -> Result<()> {
-    carry(cluster, "homemade")?;
+    carry(cluster.bed.host(1), "homemade")?;
     let running = |greeting: &str| -> Result<_> {
         deploy(cluster, "homemade", "--build --ship")?;
         assert_eq!(inside(cluster, "homemade_greeter", "echo $GREETING")?, greeting);
@@ -200,7 +193,7 @@ fn homemade(cluster: &Cluster) -> Result<()> {
 
 /// Every task has its address in the answer, takes its part, and is gone from there when it is gone.
 fn scaled_api(cluster: &Cluster) -> Result<()> {
-    carry(cluster, "api")?;
+    carry(cluster.bed.host(1), "api")?;
     deploy(cluster, "api", "")?;
     let addresses = |count: usize| {
         wait_for(&format!("{count} addresses of the API"), SOON, || {
@@ -237,7 +230,7 @@ fn scaled_api(cluster: &Cluster) -> Result<()> {
 
 /// An exporter on each node with its arguments as they were meant, and one Prometheus that finds them all.
 fn monitoring(cluster: &Cluster) -> Result<()> {
-    carry(cluster, "monitoring")?;
+    carry(cluster.bed.host(1), "monitoring")?;
     deploy(cluster, "monitoring", "")?;
     let exporters = cluster.running("monitoring_node-exporter")?;
     let hosts: Vec<usize> = exporters.iter().map(|one| one.host).collect();
@@ -281,7 +274,7 @@ fn training(cluster: &Cluster) -> Result<()> {
         .bed
         .host(1)
         .wait_sh("the node to lend its GPU", SOON, seen)?;
-    carry(cluster, "training")?;
+    carry(cluster.bed.host(1), "training")?;
     deploy(cluster, "training", "")?;
     let running = cluster.running("training_train")?;
     assert_eq!(running.iter().map(|one| one.host).collect::<Vec<_>>(), [3]);

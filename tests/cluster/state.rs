@@ -135,8 +135,16 @@ fn no_disk_holds_a_secret(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn a_full_disk_costs_writes_alone_and_a_damaged_log_is_refused_with_the_ways_out() -> Result<()> {
+shoal_tests::scenarios!(
+    disk_faults,
+    cluster_on_small_disks,
+    [
+        a_full_disk_costs_writes_alone,
+        a_damaged_log_is_refused_with_the_ways_out,
+    ]
+);
+
+fn cluster_on_small_disks() -> Result<Cluster> {
     let bed = Bed::new(3)?;
     image::load(bed.hosts())?;
     for host in bed.hosts() {
@@ -144,14 +152,17 @@ fn a_full_disk_costs_writes_alone_and_a_damaged_log_is_refused_with_the_ways_out
     }
     let cluster = Cluster::form(bed, 3)?;
     cluster.ok("service create --name web --mode global --no-resolve-image shoal/web:1")?;
+    Ok(cluster)
+}
+
+fn a_full_disk_costs_writes_alone(cluster: &Cluster) -> Result<()> {
     let tasks = cluster.wait_running("web", 3, SOON)?;
 
     let full = cluster.leader()?;
     fill(cluster.bed.host(full))?;
     let next = cluster.leader_but_for(full)?;
-    on_a_full_leader(&cluster, full, next)?;
-    on_full_disks_everywhere(&cluster, full)?;
-    a_damaged_log(&cluster)?;
+    on_a_full_leader(cluster, full, next)?;
+    on_full_disks_everywhere(cluster, full)?;
     assert_eq!(cluster.wait_running("web", 3, SOON)?, tasks, "a task was touched");
     Ok(())
 }
@@ -245,7 +256,9 @@ fn is_refused(out: &Output, words: &[&str]) {
 }
 
 /// The manager says so once and stays down; the file is left as it is; the first of the ways out is one.
-fn a_damaged_log(cluster: &Cluster) -> Result<()> {
+fn a_damaged_log_is_refused_with_the_ways_out(cluster: &Cluster) -> Result<()> {
+    let tasks = cluster.wait_running("web", 3, SOON)?;
+    cluster.ok("config create before-damage /etc/hostname")?;
     let leader = cluster.bed.host(cluster.leader()?);
     let damaged = cluster.bed.host(leader.number() % 3 + 1);
     let (log, name) = ("/var/lib/shoal/manager/log.redb", damaged.name());
@@ -278,11 +291,11 @@ fn a_damaged_log(cluster: &Cluster) -> Result<()> {
         SOON,
         &format!("shoal node promote {name}"),
     )?;
-    damaged
-        .wait_sh(
-            "all that was written",
-            SOON,
-            "shoal --stale config ls --format json | grep while-full",
-        )
-        .map(drop)
+    damaged.wait_sh(
+        "all that was written",
+        SOON,
+        "shoal --stale config ls --format json | grep before-damage",
+    )?;
+    assert_eq!(cluster.wait_running("web", 3, SOON)?, tasks, "a task was touched");
+    Ok(())
 }

@@ -108,7 +108,7 @@ fn a_node_whose_cores_and_disk_its_tasks_burn_is_not_declared_down() -> Result<(
         .ok()
         .and_then(|s| s.parse().ok())
         .unwrap_or(BURN_S);
-    let cluster = Cluster::new(3, 3)?;
+    let cluster = Cluster::under_load(3, 3)?;
     cluster.ok("service create --name web --replicas 3 --no-resolve-image shoal/web:1")?;
     let tasks = cluster.wait_running("web", 3, SOON)?;
     let (states, leader) = (node_states(&cluster)?, cluster.leader()?);

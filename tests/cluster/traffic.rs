@@ -5,7 +5,7 @@
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use shoal_tests::bed::{Bed, Host, Result, image, wait_for};
+use shoal_tests::bed::{Bed, Host, Options, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -72,7 +72,7 @@ const SERVICES: [Asked; 4] = [
 
 #[test]
 fn no_request_fails_while_services_are_updated_and_the_entry_node_is_drained() -> Result<()> {
-    let bed = Bed::new(4)?;
+    let bed = Bed::with(4, &Options::under_load())?;
     image::load(bed.hosts())?;
     let cluster = Cluster::form_with(bed, 1, 3)?;
     // All nodes share the cores of one machine: one that is only slow is waited for.

@@ -17,9 +17,12 @@ use shoal_sim::{Failure, SEEDS, Story, run, run_all};
 struct Asked {
     /// Tells the story of this seed alone
     seed: Option<u64>,
-    /// How many seeds are run, from zero on
+    /// How many seeds to run
     #[arg(long, default_value_t = SEEDS)]
     seeds: u64,
+    /// The first seed to run
+    #[arg(long, default_value_t = 0)]
+    first: u64,
     /// Makes known mistakes in a copy, one at a time, until each is found
     #[arg(long, conflicts_with = "seed")]
     mutants: bool,
@@ -34,7 +37,7 @@ fn main() -> ExitCode {
     match asked.seed {
         Some(seed) => tell(seed),
         None if asked.mutants => make_mistakes(asked.seeds),
-        None => run_many(asked.seeds),
+        None => run_many(asked.first, asked.seeds),
     }
 }
 
@@ -65,14 +68,17 @@ fn tell(seed: u64) -> ExitCode {
     }
 }
 
-fn run_many(seeds: u64) -> ExitCode {
+fn run_many(first: u64, seeds: u64) -> ExitCode {
     let began = Instant::now();
-    let met = match run_all(seeds) {
+    let met = match run_all(&(first..first + seeds)) {
         Ok(met) => met,
         Err(failure) => return explain(&failure),
     };
     let took_s = began.elapsed().as_secs_f64();
-    println!("{seeds} seeds hold, in {took_s:.0} s, and met:\n{}", met.table());
+    println!(
+        "{seeds} seeds from {first} on hold, in {took_s:.0} s, and met:\n{}",
+        met.table()
+    );
     let missing = met.missing();
     if seeds < SEEDS || missing.is_empty() {
         return ExitCode::SUCCESS;

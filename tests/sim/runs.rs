@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::num::NonZero;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -31,23 +32,23 @@ pub fn run(seed: u64, story: Story) -> Result<Ran, Failure> {
     })
 }
 
-/// Runs the seeds from zero up to this one, and adds up what they met.
+/// Runs a range of seeds, and adds up what they met.
 ///
 /// # Errors
 /// When one fails: the others are left then.
-pub fn run_all(seeds: u64) -> Result<Tally, Failure> {
-    let next = AtomicU64::new(0);
+pub fn run_all(seeds: &Range<u64>) -> Result<Tally, Failure> {
+    let next = AtomicU64::new(seeds.start);
     let share = || {
         let mut met = Tally::default();
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= seeds {
+            if seed >= seeds.end {
                 return Ok(met);
             }
             match run(seed, Story::Untold) {
                 Ok(ran) => met.add(&ran.met),
                 Err(failure) => {
-                    next.store(seeds, Ordering::Relaxed);
+                    next.store(seeds.end, Ordering::Relaxed);
                     return Err(failure);
                 }
             }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::bed::{Bed, BedError, Host, Output, Result, image, package, wait_for};
+use crate::bed::{Bed, BedError, Host, Options, Output, Result, image, package, wait_for};
+use crate::guide;
 
 /// Where a manager listens.
 pub const PORT: u16 = 4600;
@@ -41,6 +42,27 @@ impl Cluster {
         Self::form(bed, managers)
     }
 
+    /// Like [`Cluster::new`], for a test that generates load. Fewer hosts run beside it.
+    pub fn under_load(hosts: usize, managers: usize) -> Result<Self> {
+        let bed = Bed::with(hosts, &Options::under_load())?;
+        image::load(bed.hosts())?;
+        Self::form(bed, managers)
+    }
+
+    /// Runs the commands of the guide's installation page on a bed of three hosts, which all become managers.
+    pub fn by_the_guide(bed: Bed) -> Result<Self> {
+        let tarball = package::tarball()?;
+        let tarball = std::fs::read(&tarball).map_err(|source| BedError::File {
+            path: tarball,
+            source,
+        })?;
+        bed.on_all(|host| host.put("/root/shoal.tar.gz", &tarball))?;
+        let cluster = Self { bed, managers: 3 };
+        guide::run_page(&cluster.bed, "install.md")?;
+        cluster.wait_ready(3)?;
+        Ok(cluster)
+    }
+
     /// Installs Shoal on every host of a bed and joins them all.
     pub fn form(bed: Bed, managers: usize) -> Result<Self> {
         let agents = bed.hosts().len();
@@ -49,17 +71,7 @@ impl Cluster {
 
     /// Installs Shoal on every host of a bed; the first `managers` become managers, the first `agents` get tasks.
     pub fn form_with(bed: Bed, managers: usize, agents: usize) -> Result<Self> {
-        std::thread::scope(|scope| {
-            let install = |host| package::install(host, "").and_then(Output::ok);
-            let installing: Vec<_> = bed
-                .hosts()
-                .iter()
-                .map(|host| scope.spawn(move || install(host)))
-                .collect();
-            installing
-                .into_iter()
-                .try_for_each(|t| t.join().expect("installing does not panic").map(drop))
-        })?;
+        bed.on_all(|host| package::install(host, "")?.ok().map(drop))?;
         let cluster = Self { bed, managers };
         let first = cluster.bed.host(1);
         first.wait_sh(

@@ -1,6 +1,13 @@
 //! The pages of the operator's guide as tests run them: their blocks of commands, each with the hosts it is for.
 
 use std::path::Path;
+use std::time::Duration;
+
+use crate::bed::{Bed, BedError, Result};
+
+const BLOCK_WITHIN: Duration = Duration::from_secs(400);
+/// Prints the cluster's tasks, for the message of a failure.
+const TASKS: &str = "shoal service ls; shoal service ls -q | xargs -n 1 shoal service ps --no-trunc";
 
 /// One block: the hosts it is for, and its commands.
 #[derive(Debug)]
@@ -42,4 +49,40 @@ pub fn blocks(page: &str) -> Vec<Block> {
         });
     }
     found
+}
+
+/// Runs all blocks of the page `name` in order, each on the hosts it names.
+///
+/// # Panics
+/// When the page has no blocks.
+pub fn run_page(bed: &Bed, name: &str) -> Result<()> {
+    let blocks = blocks(&page(name));
+    assert!(!blocks.is_empty(), "{name} has no blocks");
+    for Block { hosts, commands } in blocks {
+        for host in hosts.into_iter().map(|number| bed.host(number)) {
+            copy_tokens(bed, host.number())?;
+            let out = host.exec_within(BLOCK_WITHIN, &format!("set -e\n{commands}"))?;
+            if !out.success() {
+                let logs = host.log_tail("shoal-manager")
+                    + &host.log_tail("shoal-agent")
+                    + &bed.host(1).exec(TASKS)?.text();
+                let (host, code, text) = (host.name(), out.code, out.text());
+                return Err(BedError::Refused(format!(
+                    "{name}, on {host}:\n{commands}\n-> {code:?}\n{text}{logs}"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Copies the join tokens from h1, as the guide tells its reader to do between two blocks.
+fn copy_tokens(bed: &Bed, to: usize) -> Result<()> {
+    for name in ["manager.token", "worker.token"] {
+        let path = format!("/root/{name}");
+        if let (Ok(token), true) = (bed.host(1).get(&path), to != 1) {
+            bed.host(to).put(&path, token)?;
+        }
+    }
+    Ok(())
 }

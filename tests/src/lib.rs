@@ -3,3 +3,4 @@
 pub mod bed;
 pub mod cluster;
 pub mod guide;
+pub mod scenario;

@@ -122,6 +122,9 @@ fn exists(root: &Path, name: &str) -> bool {
     let head = format!("fn {test}(");
     let is_head = |line: &str| line.starts_with(&head) || line.starts_with(&format!("async {head}"));
     let found = lines.iter().position(|line| is_head(line));
+    if text.contains("scenarios!") && lines.contains(&format!("{test},").as_str()) {
+        return found.is_some();
+    }
     // The attribute stands right above, at most a few others between.
     found.is_some_and(|at| {
         lines[at.saturating_sub(4)..at]

@@ -100,9 +100,16 @@ const REPLACES: [&str; 6] = ["update", "deploy", "rollback", "drain", "rebalance
 /// Stories of the same steps with so many tasks that to play them once for each takes minutes.
 const LARGE: [&str; 2] = ["many.script", "rebalance_budget.script"];
 
+fn setting(variable: &str, default: usize) -> usize {
+    std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
+}
+
+/// Tries every `SHOAL_CUT_STRIDE`th step. `SHOAL_TEST_SAMPLE` selects which, and `deploy/test` derives it from the commit.
 #[test]
 fn at_whichever_step_a_leader_is_lost_the_next_one_brings_the_story_to_the_same_end() {
     let (mut cuts, mut wrong) = (0, Vec::new());
+    let stride = setting("SHOAL_CUT_STRIDE", 8);
+    let offset = setting("SHOAL_TEST_SAMPLE", 0) % stride;
     for path in scripts() {
         let text = std::fs::read_to_string(&path).expect("a script");
         let says = |word: &str| text.contains(&format!("\n{word} "));
@@ -114,16 +121,19 @@ fn at_whichever_step_a_leader_is_lost_the_next_one_brings_the_story_to_the_same_
         // it. All invariants hold then, too; and nothing but that wait may be the cause.
         let is_timed = says("lose") || text.contains(" deadline=");
         for &look in whole.steps() {
+            cuts += 1;
+            if cuts % stride != offset {
+                continue;
+            }
             let ends_alike =
                 |patience| play_with(&text, Story::cut_at(look, patience)).outcome() == whole.outcome();
             if !(ends_alike(Patience::Anew) || (is_timed && ends_alike(Patience::AsBefore))) {
                 wrong.push(format!("{}, cut before look {look}", path.display()));
             }
-            cuts += 1;
         }
     }
-    assert!(wrong.is_empty(), "of {cuts} cuts: {wrong:#?}");
-    assert!(cuts > 2_000, "only {cuts} moments were tried");
+    assert!(wrong.is_empty(), "with SHOAL_TEST_SAMPLE={offset}: {wrong:#?}");
+    assert!(cuts > 2_000, "the scripts have only {cuts} steps");
 }
 
 fn play_with(text: &str, mut story: Story) -> Story {

@@ -5,13 +5,14 @@
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use super::host::Host;
 use super::layout::Layout;
 use super::run::{BedError, Result, make_dir, must, write};
 
 /// Counts changes of the recipe below, so that an old archive is not used for a new recipe.
-const RECIPE: u32 = 4;
+const RECIPE: u32 = 5;
 const BUSYBOX: &str = "/bin/busybox";
 /// Every image the archive holds.
 pub const IMAGES: [&str; 6] = [
@@ -37,23 +38,22 @@ const IDLE: &str = "#!/bin/sh\ntrap 'exit 0' TERM INT\nsleep 2147483647 & wait\n
 const TRAFFIC: &str = "#!/bin/sh\ntrap 'kill $!; exit 0' TERM INT\n\
     traffic serve --udp ${PORT:-9000} --tcp ${PORT:-9000} & wait\n";
 
+/// Held while the archive, or the static program, is built. All tests of a process share its scratch directories.
+static ARCHIVE: Mutex<()> = Mutex::new(());
+static PROGRAM: Mutex<()> = Mutex::new(());
+
 /// Loads all [`IMAGES`] on every one of `hosts`.
 pub fn load(hosts: &[Host]) -> Result<()> {
     let Some(first) = hosts.first() else { return Ok(()) };
     let archive = archive_path()?;
-    if !archive.exists() {
-        make_archive(first, &archive)?;
+    {
+        let _only_one_builds = ARCHIVE.lock().unwrap_or_else(PoisonError::into_inner);
+        if !archive.exists() {
+            make_archive(first, &archive)?;
+        }
     }
-    std::thread::scope(|scope| {
-        let load = |host: &Host| {
-            host.sh(&format!("docker load --quiet --input {}", archive.display()))
-                .map(drop)
-        };
-        let loading: Vec<_> = hosts.iter().map(|host| scope.spawn(move || load(host))).collect();
-        loading
-            .into_iter()
-            .try_for_each(|thread| thread.join().expect("loading does not panic"))
-    })
+    let load = format!("docker load --quiet --input {}", archive.display());
+    super::in_parallel(hosts, |host| host.sh(&load).map(drop))
 }
 
 fn archive_path() -> Result<PathBuf> {
@@ -78,6 +78,7 @@ fn traffic_digest() -> u64 {
 /// The static program `traffic`, for whoever asks from a host; built when it is first needed.
 pub fn traffic() -> Result<PathBuf> {
     let program = folder()?.join(format!("traffic-{:x}", traffic_digest()));
+    let _only_one_builds = PROGRAM.lock().unwrap_or_else(PoisonError::into_inner);
     if program.exists() {
         return Ok(program);
     }
@@ -178,12 +179,10 @@ fn root_file_system(root: &Path, tar: &Path, scripts: &[(&str, &str)]) -> Result
         make_dir(&root.join(folder))?;
     }
     must("cp", &[BUSYBOX, &path(&root.join("bin/busybox"))])?;
-    for applet in must(BUSYBOX, &["--list"])?
-        .lines()
-        .filter(|name| *name != "busybox")
-    {
-        must("ln", &["-sf", "busybox", &path(&root.join("bin").join(applet))])?;
-    }
+    must(
+        "chroot",
+        &[&path(root), "/bin/busybox", "--install", "-s", "/bin"],
+    )?;
     // For everybody, as in other images: what is mounted there is as it is.
     must("chmod", &["1777", &path(&root.join("tmp"))])?;
     write(

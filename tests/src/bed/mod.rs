@@ -57,6 +57,16 @@ impl Default for Options {
     }
 }
 
+impl Options {
+    /// The defaults, for a test whose own load keeps about one core busy.
+    pub fn under_load() -> Self {
+        Self {
+            extra_load: 4,
+            ..Self::default()
+        }
+    }
+}
+
 /// What happens to the bed when its value goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AtDrop {
@@ -166,36 +176,18 @@ impl Bed {
             host.create(&self.options)?;
             self.hosts.push(host);
         }
-        self.boot_all()?;
+        self.on_all(Host::boot)?;
         Ok(self)
     }
 
-    /// Gives every host power, all at once.
-    pub fn boot_all(&self) -> Result<()> {
-        std::thread::scope(|scope| {
-            let booting: Vec<_> = self
-                .hosts
-                .iter()
-                .map(|host| scope.spawn(|| host.boot()))
-                .collect();
-            booting
-                .into_iter()
-                .try_for_each(|thread| thread.join().expect("booting does not panic"))
-        })
+    /// Runs `action` on all hosts at the same time.
+    pub fn on_all(&self, action: impl Fn(&Host) -> Result<()> + Sync) -> Result<()> {
+        in_parallel(&self.hosts, action)
     }
 
     /// Cuts the power of every host in the same moment.
     pub fn power_off_all(&self) -> Result<()> {
-        std::thread::scope(|scope| {
-            let going: Vec<_> = self
-                .hosts
-                .iter()
-                .map(|host| scope.spawn(|| host.power_off()))
-                .collect();
-            going
-                .into_iter()
-                .try_for_each(|thread| thread.join().expect("a power cut does not panic"))
-        })
+        self.on_all(Host::power_off)
     }
 
     /// Host `number`, from 1.
@@ -270,6 +262,15 @@ impl Drop for Bed {
             eprintln!("bed {}: {error}; the next bed cleans up", self.name());
         }
     }
+}
+
+/// Runs `action` for each host in a thread of its own, and returns the first error.
+fn in_parallel(hosts: &[Host], action: impl Fn(&Host) -> Result<()> + Sync) -> Result<()> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(|| action(host))).collect();
+        let mut results = threads.into_iter().map(|thread| thread.join());
+        results.try_for_each(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
 }
 
 /// Removes the beds whose owner has died.

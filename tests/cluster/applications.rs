@@ -1,0 +1,137 @@
+//! Real applications from Debian's packages, nginx in front of Flask and PostgreSQL, on a cluster installed by the guide.
+//! The stack is in `stacks/notes/`. PostgreSQL runs on h1.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_tests::bed::{Bed, Engine, Result, roots, wait_for};
+use shoal_tests::cluster::Cluster;
+
+use crate::stacks::carry;
+
+const SOON: Duration = Duration::from_secs(180);
+const NOTE: &str = "written-once";
+
+shoal_tests::scenarios!(
+    notes,
+    cluster_with_a_row,
+    [
+        the_row_survives_a_rolling_update,
+        the_row_survives_an_engine_upgrade,
+        the_row_survives_a_reboot,
+    ]
+);
+
+fn cluster_with_a_row() -> Result<Cluster> {
+    let apps = roots::build("apps")?.join("apps");
+    let cluster = Cluster::by_the_guide(Bed::of(&[Engine::V26, Engine::V28, Engine::V20])?)?;
+    cluster.bed.on_all(|host| {
+        carry(host, "notes")?;
+        let build = format!("sh notes/build-images {}", apps.display());
+        host.exec_within(2 * SOON, &build)?.ok().map(drop)
+    })?;
+    deploy(&cluster, 1)?;
+    serves_everywhere(&cluster, 1, "")?;
+    assert_eq!(
+        curl(&cluster, &format!("--data body={NOTE} http://10.99.0.12/notes"))?,
+        NOTE
+    );
+    Ok(cluster)
+}
+
+fn the_row_survives_a_rolling_update(cluster: &Cluster) -> Result<()> {
+    let database = cluster.running("notes_db")?;
+    deploy(cluster, 2)?;
+    serves_everywhere(cluster, 2, NOTE)?;
+    assert_eq!(
+        cluster.running("notes_db")?,
+        database,
+        "the update restarted PostgreSQL"
+    );
+    Ok(())
+}
+
+fn the_row_survives_an_engine_upgrade(cluster: &Cluster) -> Result<()> {
+    let (host, version) = (cluster.bed.host(1), deployed_version(cluster)?);
+    host.upgrade_engine()?;
+    assert!(host.engine_api()? >= 48, "the Engine was not upgraded");
+    serves_everywhere(cluster, version, NOTE)
+}
+
+fn the_row_survives_a_reboot(cluster: &Cluster) -> Result<()> {
+    let (host, version) = (cluster.bed.host(1), deployed_version(cluster)?);
+    host.reboot_cleanly()?;
+    serves_everywhere(cluster, version, NOTE)?;
+    let log = host.sh(&format!(
+        "docker logs {} 2>&1",
+        cluster.running("notes_db")?[0].container
+    ))?;
+    assert!(
+        log.contains("database system was shut down at"),
+        "PostgreSQL did not stop cleanly: {log}"
+    );
+    Ok(())
+}
+
+fn deploy(cluster: &Cluster, version: u32) -> Result<()> {
+    let command = format!("cd notes && VERSION={version} shoal stack deploy --resolve-image never notes");
+    cluster
+        .bed
+        .host(1)
+        .exec_within(2 * SOON, &command)?
+        .ok()
+        .map(drop)
+}
+
+fn deployed_version(cluster: &Cluster) -> Result<u32> {
+    Ok(if cluster.ok("service ls")?.contains("notes/app:2") {
+        2
+    } else {
+        1
+    })
+}
+
+/// Sends a request from outside the cluster.
+fn curl(cluster: &Cluster, arguments: &str) -> Result<String> {
+    cluster
+        .bed
+        .at_switch(&format!(
+            "curl --silent --show-error --fail --fail-early --max-time 10 {arguments}"
+        ))?
+        .ok()
+}
+
+/// Waits until all three replicas respond with `version`, and every node serves `rows` many times in a row.
+fn serves_everywhere(cluster: &Cluster, version: u32, rows: &str) -> Result<()> {
+    // Each request takes a random proxy and a random replica, so the repetition covers the paths between the nodes.
+    let repeat = |url: String, times: usize| {
+        let arguments = format!("--header 'Connection: close' {}", vec![url; times].join(" "));
+        curl(cluster, &arguments).map_err(|error| error.to_string())
+    };
+    wait_for(
+        &format!("three replicas of version {version} to serve {rows:?}"),
+        SOON,
+        || {
+            let mut replicas = BTreeSet::new();
+            for host in cluster.bed.hosts() {
+                let notes = repeat(format!("http://{}/notes", host.address()), 8)?;
+                if notes != [rows; 8].join("\n").trim_end() {
+                    return Err(format!("{} serves {notes:?}", host.name()));
+                }
+                replicas.extend(
+                    repeat(format!("http://{}/version", host.address()), 10)?
+                        .lines()
+                        .map(str::to_owned),
+                );
+            }
+            let current = replicas
+                .iter()
+                .all(|line| line.starts_with(&format!("{version} ")));
+            if current && replicas.len() == 3 {
+                Ok(())
+            } else {
+                Err(format!("{replicas:?}"))
+            }
+        },
+    )
+}

@@ -1,0 +1,113 @@
+//! Several tests that share one cluster.
+//!
+//! Forming a cluster costs more than most scenarios do. [`scenarios!`](crate::scenarios) makes each scenario a test of its
+//! own and runs those that are waiting one after another, in the listed order, on the same cluster. After a failure the
+//! next scenario gets a new cluster, so one failure hides nothing. Each scenario must therefore also pass alone, on a
+//! fresh cluster.
+
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use crate::bed::Result;
+use crate::cluster::Cluster;
+
+/// Declares the module `$group` with one test for each scenario, a `fn(&Cluster) -> Result<()>`. `$setup` creates their cluster.
+#[macro_export]
+macro_rules! scenarios {
+    ($group:ident, $setup:ident, [$($scenario:ident),+ $(,)?]) => {
+        mod $group {
+            static GROUP: $crate::scenario::Group =
+                $crate::scenario::Group::new(super::$setup, &[$(stringify!($scenario)),+]);
+            $(
+                #[test]
+                fn $scenario() -> $crate::bed::Result<()> {
+                    GROUP.run(stringify!($scenario), super::$scenario)
+                }
+            )+
+        }
+    };
+}
+
+/// The scenarios that share a cluster.
+#[derive(Debug)]
+pub struct Group {
+    setup: fn() -> Result<Cluster>,
+    order: &'static [&'static str],
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug)]
+struct State {
+    /// Positions in [`Group::order`] of the tests that have started and not finished.
+    pending: BTreeSet<usize>,
+    /// Whether a test is creating or using the cluster.
+    busy: bool,
+    idle_cluster: Option<Cluster>,
+}
+
+impl Group {
+    /// A group without a cluster yet.
+    pub const fn new(setup: fn() -> Result<Cluster>, order: &'static [&'static str]) -> Self {
+        let state = State {
+            pending: BTreeSet::new(),
+            busy: false,
+            idle_cluster: None,
+        };
+        Self {
+            setup,
+            order,
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+        }
+    }
+
+    /// Waits for the turn of the scenario `name` and runs it.
+    pub fn run(&self, name: &str, scenario: fn(&Cluster) -> Result<()>) -> Result<()> {
+        let position = self
+            .order
+            .iter()
+            .position(|listed| *listed == name)
+            .expect("a listed scenario");
+        self.lock().pending.insert(position);
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
+            let cluster = self.wait_for_turn(position)?;
+            scenario(&cluster).map(|()| cluster)
+        }));
+        let mut state = self.lock();
+        state.pending.remove(&position);
+        state.busy = false;
+        self.changed.notify_all();
+        let cluster = outcome.unwrap_or_else(|panic| resume_unwind(panic))?;
+        if !state.pending.is_empty() {
+            state.idle_cluster = Some(cluster);
+        }
+        Ok(())
+    }
+
+    /// Returns with `busy` set, on an error too.
+    fn wait_for_turn(&self, position: usize) -> Result<Cluster> {
+        loop {
+            let blocked = |state: &mut State| state.busy || state.pending.first() != Some(&position);
+            let mut state = self
+                .changed
+                .wait_while(self.lock(), blocked)
+                .unwrap_or_else(PoisonError::into_inner);
+            state.busy = true;
+            if let Some(cluster) = state.idle_cluster.take() {
+                return Ok(cluster);
+            }
+            drop(state);
+            let cluster = (self.setup)()?;
+            // An earlier scenario may have started meanwhile, and then goes first.
+            let mut state = self.lock();
+            (state.busy, state.idle_cluster) = (false, Some(cluster));
+            self.changed.notify_all();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
