@@ -363,7 +363,7 @@ impl Work {
         let host = view.and_then(View::this).map(|this| this.host);
         let last_read = self.looked;
         self.look(host).await?;
-        self.remove_stale_bridges(view).await?;
+        self.remove_stale_bridges(view).await;
         let found = self.found.as_mut().expect("it was looked");
         let wanted = view.map_or_else(Desired::default, |view| desired(view, &found.local));
         let ops = difference(&wanted, found);
@@ -399,18 +399,20 @@ impl Work {
         Ok(Vec::new())
     }
 
-    async fn remove_stale_bridges(&mut self, view: Option<&View>) -> Result<(), KernelError> {
+    /// Deletes leftover bridges. A failure is only logged, so that it cannot hold up the other networks.
+    async fn remove_stale_bridges(&mut self, view: Option<&View>) {
         // A bridge may belong to a network of a newer view.
         let is_current = !self.wishes.has_changed().unwrap_or(true);
         let Some(found) = self.found.as_mut().filter(|_| is_current) else {
-            return Ok(());
+            return;
         };
         for step in stale_bridges(view, &found.local) {
             tracing::info!(?step, "deleting a bridge that no network uses");
-            self.kernel.apply(&step).await?;
-            found.apply(&step);
+            match self.kernel.apply(&step).await {
+                Ok(()) => found.apply(&step),
+                Err(error) => tracing::warn!(error = chain(&error), "cannot delete the bridge"),
+            }
         }
-        Ok(())
     }
 
     /// Reads the kernel back after a repair. Another program is blamed only if the repair had an effect.

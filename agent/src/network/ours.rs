@@ -65,7 +65,9 @@ pub const SEALING: u32 = 60;
 pub fn mark(number: OverlayNumber) -> u32 {
     let number = u32::from(number.get());
     let bits = MARK_NUMBER_BITS.iter().enumerate();
-    bits.fold(MARK_FLAG, |mark, (from, to)| mark | (number >> from & 1) << to)
+    bits.fold(MARK_FLAG, |mark, (from, to)| {
+        mark | (((number >> from) & 1) << to)
+    })
 }
 
 /// Converts a mark written by release 0.1.0. Returns `None` for any other mark.
