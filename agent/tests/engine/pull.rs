@@ -13,9 +13,10 @@ use crate::node::Node;
 
 const REGISTRY: &str = "127.0.0.1:5000";
 const USER: &str = "reader";
-const PASSWORD: &str = "correct-horse";
+/// Its standard base64 contains `+` and `/`, which the Engine does not accept.
+const PASSWORD: &str = "made~~~up???";
 /// `PASSWORD` as the registry wants it (bcrypt).
-const HASH: &str = "$2b$04$BJkUqFn3eQ1YUc26ZMQM8.S0ZM2ZA01bK0waQmEHPE9TMkXgHVm7i";
+const HASH: &str = "$2b$04$BJkUqFn3eQ1YUc26ZMQM8.H34H/RMeQlqEATp5AdYrV1.Mp8DTrte";
 
 /// A registry beside the shared Engine, with one image in it that the Engine itself has no more.
 fn registry() -> &'static Bed {
@@ -66,6 +67,16 @@ fn task(tag: &str, password: Option<&str>) -> Assigned {
     task
 }
 
+/// Chooses the expected error by the Engine's image store. containerd sends `HEAD` requests, whose responses have no message.
+fn by_store<'a>(bed: &Bed, classic: &'a str, containerd: &'a str) -> &'a str {
+    let status = bed.docker(&["info", "-f", "{{.DriverStatus}}"]);
+    if status.contains("io.containerd.snapshotter") {
+        containerd
+    } else {
+        classic
+    }
+}
+
 fn refused(node: &mut Node<'_>, task: &Assigned, words: &str) {
     node.assign(&[task]);
     let ended = node.ended(task.task);
@@ -83,12 +94,14 @@ fn a_registry_with_passwords_gives_to_who_knows_one_and_tells_the_others_why_not
     let mut node = Node::new(registry(), 110);
     let node = &mut node;
     refused(node, &task("1", None), "no basic auth credentials");
-    refused(
-        node,
-        &task("1", Some("wrong")),
+    let unauthorized = by_store(
+        node.bed,
         "unauthorized: authentication required",
+        "401 Unauthorized",
     );
-    refused(node, &task("absent", Some(PASSWORD)), "manifest unknown");
+    refused(node, &task("1", Some("wrong")), unauthorized);
+    let absent = by_store(node.bed, "manifest unknown", "not found");
+    refused(node, &task("absent", Some(PASSWORD)), absent);
     let right = task("1", Some(PASSWORD));
     node.run(&right);
     let seen = block(node.bed.engine.resolve(&image("1"), right.credential.as_ref())).expect("resolve");
@@ -163,7 +176,8 @@ fn a_registry_that_forbids_or_cannot_be_reached_is_quoted() {
     listens(bed, "forbidding", 5403);
     let mut node = Node::new(bed, 113);
     let at = |host: &str| shell_with("true", |t| t.container.image = format!("{host}/team/app:1"));
-    refused(&mut node, &at("127.0.0.1:5403"), "your plan has ended");
+    let forbidden = by_store(bed, "your plan has ended", "403 Forbidden");
+    refused(&mut node, &at("127.0.0.1:5403"), forbidden);
     bed.docker(&["rm", "-f", "forbidding"]);
     refused(&mut node, &at("127.0.0.1:1"), "connection refused");
     refused(&mut node, &at("registry.invalid"), "lookup registry.invalid");

@@ -69,9 +69,20 @@ pub(super) async fn load(
 fn about(reference: &str, error: EngineError) -> EngineError {
     match error {
         EngineError::Silent(words) => EngineError::Silent(words),
-        EngineError::Missing(words) => EngineError::Missing(format!("pull of {reference}: {words}")),
-        other => EngineError::Refused(format!("pull of {reference}: {other}")),
+        EngineError::Missing(message) => EngineError::Missing(pull_error(reference, &message)),
+        other => EngineError::Refused(pull_error(reference, &other.to_string())),
     }
+}
+
+/// Names the image once. The containerd image store prefixes its errors with an error class and the image's name.
+fn pull_error(reference: &str, message: &str) -> String {
+    let cause = message
+        .split_once("failed to resolve reference \"")
+        .and_then(|(_, quoted)| quoted.split_once("\": "));
+    format!(
+        "pull of {reference}: {}",
+        cause.map_or(message, |(_, cause)| cause)
+    )
 }
 
 fn summary(reference: &str, layers: &mut BTreeMap<String, bool>, line: CreateImageInfo) -> String {
@@ -122,7 +133,18 @@ fn with_tag(reference: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::with_tag;
+    use super::{pull_error, with_tag};
+
+    #[test]
+    fn pull_errors_of_both_image_stores_name_the_image_once() {
+        let containerd = "unknown: failed to resolve reference \"r.example/app:1\": 403 Forbidden";
+        for message in [containerd, "403 Forbidden"] {
+            assert_eq!(
+                pull_error("r.example/app:1", message),
+                "pull of r.example/app:1: 403 Forbidden"
+            );
+        }
+    }
 
     #[test]
     fn only_a_bare_name_gets_a_tag() {
