@@ -10,14 +10,17 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::bed::Result;
-use crate::cluster::Cluster;
 
 /// Declares the module `$group` with one test for each scenario, a `fn(&Cluster) -> Result<()>`. `$setup` creates their cluster.
+/// `$group: Fixture` shares another type than `Cluster`.
 #[macro_export]
 macro_rules! scenarios {
-    ($group:ident, $setup:ident, [$($scenario:ident),+ $(,)?]) => {
+    ($group:ident, $setup:ident, $scenarios:tt) => {
+        $crate::scenarios!($group: Cluster, $setup, $scenarios);
+    };
+    ($group:ident: $fixture:ident, $setup:ident, [$($scenario:ident),+ $(,)?]) => {
         mod $group {
-            static GROUP: $crate::scenario::Group =
+            static GROUP: $crate::scenario::Group<super::$fixture> =
                 $crate::scenario::Group::new(super::$setup, &[$(stringify!($scenario)),+]);
             $(
                 #[test]
@@ -29,27 +32,27 @@ macro_rules! scenarios {
     };
 }
 
-/// The scenarios that share a cluster.
+/// The scenarios that share a cluster of type `F`.
 #[derive(Debug)]
-pub struct Group {
-    setup: fn() -> Result<Cluster>,
+pub struct Group<F> {
+    setup: fn() -> Result<F>,
     order: &'static [&'static str],
-    state: Mutex<State>,
+    state: Mutex<State<F>>,
     changed: Condvar,
 }
 
 #[derive(Debug)]
-struct State {
+struct State<F> {
     /// Positions in [`Group::order`] of the tests that have started and not finished.
     pending: BTreeSet<usize>,
     /// Whether a test is creating or using the cluster.
     busy: bool,
-    idle_cluster: Option<Cluster>,
+    idle_cluster: Option<F>,
 }
 
-impl Group {
+impl<F> Group<F> {
     /// A group without a cluster yet.
-    pub const fn new(setup: fn() -> Result<Cluster>, order: &'static [&'static str]) -> Self {
+    pub const fn new(setup: fn() -> Result<F>, order: &'static [&'static str]) -> Self {
         let state = State {
             pending: BTreeSet::new(),
             busy: false,
@@ -64,7 +67,7 @@ impl Group {
     }
 
     /// Waits for the turn of the scenario `name` and runs it.
-    pub fn run(&self, name: &str, scenario: fn(&Cluster) -> Result<()>) -> Result<()> {
+    pub fn run(&self, name: &str, scenario: fn(&F) -> Result<()>) -> Result<()> {
         let position = self
             .order
             .iter()
@@ -87,9 +90,9 @@ impl Group {
     }
 
     /// Returns with `busy` set, on an error too.
-    fn wait_for_turn(&self, position: usize) -> Result<Cluster> {
+    fn wait_for_turn(&self, position: usize) -> Result<F> {
         loop {
-            let blocked = |state: &mut State| state.busy || state.pending.first() != Some(&position);
+            let blocked = |state: &mut State<F>| state.busy || state.pending.first() != Some(&position);
             let mut state = self
                 .changed
                 .wait_while(self.lock(), blocked)
@@ -107,7 +110,7 @@ impl Group {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, State<F>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -13,7 +13,7 @@ if [ "${SHOAL_BED_INSIDE:-}" = "" ]; then
   done
   exit 0
 fi
-PATH=${SHOAL_BED_ENGINE:+$SHOAL_BED_ENGINE:}$PATH
+PATH=${SHOAL_ENGINE_DIR:+$SHOAL_ENGINE_DIR:}$PATH
 ip link set lo up
 # For tests of propagation.
 mkdir "$dir/shared"

@@ -13,6 +13,7 @@ pub mod roots;
 mod run;
 pub mod swarm;
 mod switch;
+pub mod vm;
 
 use std::path::PathBuf;
 use std::sync::Once;

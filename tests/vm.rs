@@ -1,0 +1,185 @@
+//! A cluster of one bed host (h1) and a VM with Debian's stock kernel: cgroup v2, the systemd cgroup driver, AppArmor, kernel
+//! WireGuard, and real firewalld and ufw. Software emulation makes these tests slow, so only `deploy/test --full` runs them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use shoal_tests::bed::vm::{ADDRESS, Vm};
+use shoal_tests::bed::{Output, Result, image, package, wait_for};
+use shoal_tests::cluster::{Cluster, PORT};
+
+const SOON: Duration = Duration::from_secs(300);
+const ON_VM: &str = "--detach --constraint node.hostname==vm --no-resolve-image";
+const MIB: u64 = 1024 * 1024;
+
+struct Fixture {
+    vm: Vm,
+    cluster: Cluster,
+}
+
+shoal_tests::scenarios!(
+    stock_kernel: Fixture,
+    cluster_with_vm,
+    [
+        limits_apply_under_cgroup_v2_and_top_reports_them,
+        a_cgroup_parent_that_is_no_slice_is_named,
+        kernel_and_userspace_wireguard_interoperate,
+        cluster_traffic_passes_ufw,
+        cluster_traffic_passes_firewalld,
+    ]
+);
+
+fn cluster_with_vm() -> Result<Fixture> {
+    let cluster = Cluster::new(1, 1)?;
+    let vm = Vm::boot(&cluster.bed)?;
+    assert_eq!(
+        vm.sh("docker info --format '{{.CgroupVersion}} {{.CgroupDriver}}'")?,
+        "2 systemd"
+    );
+    cluster.ok("cluster update --dispatcher-heartbeat 15s")?;
+    let install =
+        "mkdir package && tar -C package --strip-components=1 -xz && package/install.sh --agent-only";
+    vm.sh_with_input(install, &package::tarball()?)?;
+    let images = cluster.bed.dir().join("images.tar");
+    let save = format!(
+        "docker save --output {} shoal/idle:1 shoal/traffic:1",
+        images.display()
+    );
+    cluster.bed.host(1).sh(&save)?;
+    vm.sh_with_input("docker load", &images)?;
+    let token = cluster.ok("cluster join-token worker --quiet")?;
+    vm.sh(&format!(
+        "shoal-agent join {}:{PORT} --token {token}",
+        cluster.bed.host(1).address()
+    ))?;
+    cluster.wait_ready(2)?;
+    cluster.ok("network create --opt encrypted private")?;
+    cluster.ok("service create --detach --name web --mode global --network private -p 9000:9000 --no-resolve-image shoal/traffic:1")?;
+    let fixture = Fixture { vm, cluster };
+    wait_for_traffic(&fixture)?;
+    Ok(fixture)
+}
+
+/// A shell expression for the id of a service's container on the host that evaluates it.
+fn container(service: &str) -> String {
+    format!("$(docker ps --quiet --filter label=com.docker.swarm.service.name={service})")
+}
+
+/// Waits until both tasks of `web` respond to every request: from each task, and from outside through each node.
+fn wait_for_traffic(Fixture { vm, cluster }: &Fixture) -> Result<()> {
+    let ask = |address: &str| format!("ask --tcp {address}:9000 --count 24 --fresh yes --wait 5000");
+    let inside = format!("docker exec {} traffic {}", container("web"), ask("web"));
+    let outside = |node: &str| {
+        let command = format!("{} {}", image::traffic()?.display(), ask(node));
+        cluster.bed.at_switch(&command).and_then(Output::ok)
+    };
+    let host = cluster.bed.host(1);
+    let paths: [(&str, &dyn Fn() -> Result<String>); 4] = [
+        ("the overlay from h1", &|| host.sh(&inside)),
+        ("the overlay from the VM", &|| vm.sh(&inside)),
+        ("the published port on h1", &|| outside(host.address())),
+        ("the published port on the VM", &|| outside(ADDRESS)),
+    ];
+    for (path, request) in paths {
+        wait_for(path, SOON, || {
+            let responses = request().map_err(|error| error.to_string())?;
+            let tasks: BTreeSet<_> = responses.lines().map(|line| line.split(' ').next()).collect();
+            if tasks.len() == 2 && !responses.contains("lost") {
+                Ok(())
+            } else {
+                Err(responses.clone())
+            }
+        })?;
+    }
+    Ok(())
+}
+
+/// Waits until the output of `shoal ARGUMENTS` contains `text`.
+fn wait_for_output(cluster: &Cluster, arguments: &str, text: &str) -> Result<()> {
+    wait_for(&format!("`shoal {arguments}` to print {text:?}"), SOON, || {
+        let output = cluster
+            .shoal(arguments)
+            .map_err(|error| error.to_string())?
+            .text();
+        if output.contains(text) {
+            Ok(())
+        } else {
+            Err(output)
+        }
+    })
+}
+
+fn limits_apply_under_cgroup_v2_and_top_reports_them(Fixture { vm, cluster }: &Fixture) -> Result<()> {
+    let limits = "--limit-memory 64M --limit-cpu 0.5 --limit-pids 50";
+    cluster.ok(&format!(
+        "service create --name limited {limits} {ON_VM} shoal/idle:1"
+    ))?;
+    wait_for_output(cluster, "service ls --filter name=limited", "1/1")?;
+    let read = format!(
+        "docker exec -w /sys/fs/cgroup {} cat memory.max cpu.max pids.max",
+        container("limited")
+    );
+    assert_eq!(vm.sh(&read)?, format!("{}\n50000 100000\n50", 64 * MIB));
+
+    let top = cluster.list("top --once limited")?;
+    assert_eq!(top[0]["MemoryLimitBytes"], 64 * MIB, "{top:?}");
+    assert_eq!(top[0]["Processes"], 2, "{top:?}");
+    assert!(
+        top[0]["MemoryBytes"]
+            .as_u64()
+            .is_some_and(|used| (1..64 * MIB).contains(&used)),
+        "{top:?}"
+    );
+
+    let hog = "shoal/idle:1 dd if=/dev/zero of=/dev/null bs=200M count=1";
+    cluster.ok(&format!(
+        "service create --name hog --restart-condition none {limits} {ON_VM} {hog}"
+    ))?;
+    wait_for_output(cluster, "service ps --no-trunc hog", "out of memory")?;
+    cluster.ok("service rm limited hog").map(drop)
+}
+
+fn a_cgroup_parent_that_is_no_slice_is_named(Fixture { cluster, .. }: &Fixture) -> Result<()> {
+    let stack = "services:\n  a:\n    image: shoal/idle:1\n    cgroup_parent: /mine\n    \
+                 deploy: {placement: {constraints: [node.hostname == vm]}}\n";
+    cluster.bed.host(1).put("/root/parent.yaml", stack)?;
+    cluster.ok("stack deploy --detach --resolve-image never -c parent.yaml parent")?;
+    wait_for_output(
+        cluster,
+        "service ps --no-trunc parent_a",
+        "\"/mine\" is not a systemd slice",
+    )?;
+    cluster.ok("stack rm parent").map(drop)
+}
+
+fn kernel_and_userspace_wireguard_interoperate(fixture: &Fixture) -> Result<()> {
+    let Fixture { vm, cluster } = fixture;
+    vm.sh("ip -details link show shlwg | grep -w wireguard")?;
+    // h1 uses userspace WireGuard where this machine's kernel lacks the module.
+    cluster
+        .bed
+        .host(1)
+        .sh("pgrep -f '[s]hoal-agent tunnel' || ip -details link show shlwg | grep -w wireguard")?;
+    vm.sh("ip link delete shlwg")?;
+    wait_for_traffic(fixture)?;
+    wait_for_output(cluster, "network doctor", "vm put back")
+}
+
+fn cluster_traffic_passes_ufw(fixture: &Fixture) -> Result<()> {
+    fixture
+        .vm
+        .sh("ufw allow 22/tcp && ufw --force enable && ufw status | grep -w active")?;
+    wait_for_traffic(fixture)?;
+    fixture.vm.sh("ufw disable").map(drop)
+}
+
+fn cluster_traffic_passes_firewalld(fixture: &Fixture) -> Result<()> {
+    fixture
+        .vm
+        .sh("systemctl start firewalld && nft list table inet firewalld | grep 'flags owner'")?;
+    wait_for_traffic(fixture)?;
+    fixture
+        .vm
+        .sh("firewall-cmd --get-active-zones | grep -x shoal")
+        .map(drop)
+}
