@@ -210,12 +210,14 @@ impl NodeNetwork {
     /// What is worth telling now.
     #[must_use]
     pub fn told(&self) -> Told {
+        // A copy, because a second borrow of one channel deadlocks when its sender writes between the two.
+        let sealed = self.sealed.borrow().clone();
         Told {
             problems: self.problems(),
             lacks: self.lacks(),
-            mended: [&self.kept.borrow().mended[..], &self.sealed.borrow().repairs].concat(),
+            mended: [&self.kept.borrow().mended[..], &sealed.repairs].concat(),
             in_firewalls: self.firewalls.borrow().kept.clone(),
-            sealed_by: self.sealed.borrow().means,
+            sealed_by: sealed.means,
         }
     }
 
@@ -327,6 +329,24 @@ mod tests {
     use crate::network::ipv6::Ipv6;
     use crate::network::kernel::fake::FakeKernel;
     use crate::testing::{Bench, assigned, task_id};
+
+    #[tokio::test]
+    async fn reading_the_status_does_not_deadlock_with_its_writer() {
+        let mut network = NodeNetwork::start(Arc::new(FakeKernel::default()), PathBuf::new(), Ipv6::There);
+        let (sender, receiver) = tokio::sync::watch::channel(Default::default());
+        network.sealed = receiver;
+        std::thread::spawn(move || while sender.send(Default::default()).is_ok() {});
+        let (finished, result) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            for _ in 0..50_000 {
+                network.told();
+            }
+            finished.send(())
+        });
+        result
+            .recv_timeout(Duration::from_secs(120))
+            .expect("the reader deadlocked");
+    }
 
     #[test]
     fn a_task_takes_connections_while_it_runs_and_shall() {
