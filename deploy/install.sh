@@ -201,6 +201,19 @@ install_files() {
   done
   mkdir -p -m 755 /etc/shoal
   mkdir -p -m 700 /var/lib/shoal
+  [ "$manager" = no ] || allow_data_dir
+}
+
+# The manager's sandbox makes /usr, /etc and /boot read-only. A data directory that is configured there stays writable.
+allow_data_dir() {
+  directory=$(sed -n 's/^ *SHOAL_DATA_DIR=//p' /etc/shoal/manager.env 2>/dev/null | tail -n 1 | tr -d "\"'")
+  case $(realpath -m "${directory:-/}") in
+    /usr/* | /etc/* | /boot/*)
+      mkdir -p /etc/systemd/system/shoal-manager.service.d
+      mkdir -p -m 700 "$directory"
+      printf '[Service]\nReadWritePaths="%s"\n' "$directory" >/etc/systemd/system/shoal-manager.service.d/data-dir.conf
+      ;;
+  esac
 }
 
 units() {

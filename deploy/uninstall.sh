@@ -84,7 +84,8 @@ for unit in shoal-agent.service shoal-manager.service shoal-secrets.service; do
   if [ -d /run/systemd/system ]; then
     systemctl disable --now "$unit" 2>/dev/null
   fi
-  rm -f "/etc/systemd/system/$unit"
+  rm -f "/etc/systemd/system/$unit" "/etc/systemd/system/$unit.d/data-dir.conf"
+  rmdir "/etc/systemd/system/$unit.d" 2>/dev/null || true
 done
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
 stop_daemon shoal-agent

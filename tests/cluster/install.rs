@@ -92,6 +92,16 @@ fn an_upgrade_prints_both_versions_and_no_first_steps() -> Result<()> {
 }
 
 #[test]
+fn a_data_directory_under_usr_stays_writable_in_the_sandbox() -> Result<()> {
+    let bed = Bed::new(1)?;
+    let host = bed.host(1);
+    host.put("/etc/shoal/manager.env", "SHOAL_DATA_DIR=/usr/local/var/shoal\n")?;
+    package::install(host, "")?.ok()?;
+    host.sh("shoal-manager init && test -s /usr/local/var/shoal/manager/log.redb")
+        .map(drop)
+}
+
+#[test]
 fn with_engine_installs_everything_on_a_minimal_debian() -> Result<()> {
     let bed = Bed::of(&[Engine::Absent])?;
     let host = bed.host(1);

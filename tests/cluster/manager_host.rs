@@ -45,11 +45,11 @@ fn the_sandboxed_manager_uses_the_data_directory_from_its_environment_file() -> 
     let bed = Bed::new(1)?;
     let host = bed.host(1);
     // Another user's private home directory is the location that a sandbox is most likely to block.
-    host.sh("install -d -o nobody -m 700 /home/ann && mkdir -p /etc/shoal")?;
+    host.sh("install -d -o nobody -m 700 /home/operator && mkdir -p /etc/shoal")?;
     for daemon in ["manager", "agent"] {
         host.put(
             &format!("/etc/shoal/{daemon}.env"),
-            "SHOAL_DATA_DIR=/home/ann/shoal\n",
+            "SHOAL_DATA_DIR=/home/operator/shoal\n",
         )?;
     }
     package::install(host, "")?.ok()?;
@@ -65,11 +65,11 @@ fn the_sandboxed_manager_uses_the_data_directory_from_its_environment_file() -> 
         "shoal-agent join {}:{PORT} --token {token}",
         host.address()
     ))?;
-    host.sh("test -s /home/ann/shoal/manager/log.redb && test ! -e /var/lib/shoal/manager")?;
+    host.sh("test -s /home/operator/shoal/manager/log.redb && test ! -e /var/lib/shoal/manager")?;
 
     host.sh("shoal cluster update --autolock")?;
     let key = host.sh("shoal cluster unlock-key --quiet")?;
-    let locked = "test ! -e /home/ann/shoal/identity/manager.key";
+    let locked = "test ! -e /home/operator/shoal/identity/manager.key";
     host.wait_sh("the key to be locked", TIMEOUT, locked)?;
     host.sh("systemctl restart shoal-manager")?;
     wait_for_state(host, "locked")?;
