@@ -76,12 +76,13 @@ reload_engine() {
 }
 
 keep_containers_over_restarts() {
-  state=$(docker info --format '{{.Swarm.LocalNodeState}}')
+  info=$(docker info --format '{{.LiveRestoreEnabled}} {{.Swarm.LocalNodeState}}')
+  state=${info#* }
   if [ "$state" != inactive ] && [ -n "$state" ]; then
     say "it is in Swarm mode ($state), which excludes live-restore: left as it is"
     return
   fi
-  if [ "$(docker info --format '{{.LiveRestoreEnabled}}')" = true ]; then
+  if [ "${info% *}" = true ]; then
     say "live-restore is set"
     return
   fi

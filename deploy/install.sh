@@ -217,21 +217,18 @@ allow_data_dir() {
 }
 
 units() {
-  echo shoal-secrets.service shoal-agent.service
+  printf '%s\n' shoal-secrets.service shoal-agent.service
   [ "$manager" = no ] || echo shoal-manager.service
 }
 
 start_daemons() {
+  # shellcheck disable=SC2046 # one word per unit
+  systemctl enable --quiet --no-reload $(units)
   systemctl daemon-reload
-  for unit in $(units); do
-    systemctl enable "$unit" 2>/dev/null
-    # The secrets' memory is never remounted under running tasks.
-    if [ "$unit" = shoal-secrets.service ]; then
-      systemctl start "$unit"
-    else
-      systemctl restart "$unit"
-    fi
-  done
+  # The tmpfs for secrets is never remounted under running tasks.
+  systemctl start shoal-secrets.service
+  # shellcheck disable=SC2046 # one word per unit
+  systemctl restart $(units | grep -v secrets)
 }
 
 # The host is checked before the Engine is installed, so that an unsupported host is left as it was.
