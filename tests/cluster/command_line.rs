@@ -669,13 +669,19 @@ fn commands_run_beside_a_task_of_another_node(cluster: &Cluster) -> Result<()> {
     cluster.ok("service create --name far --constraint node.hostname==h2 --no-resolve-image shoal/idle:1")?;
     let there = &cluster.wait_running("far", 1, SOON)?[0];
     assert_eq!(there.host, 2);
+    // The code comes from the node's Engine, and Engine 20.10 has no separate one for a missing program.
+    let not_found = if cluster.bed.host(2).engine_api()? > 41 {
+        127
+    } else {
+        126
+    };
     for (command, code, says) in [
         (
             "shoal exec -e KEY=v -w /tmp far sh -c 'echo $KEY $PWD; exit 42'",
             42,
             &["v /tmp"][..],
         ),
-        ("shoal exec far.1 nosuch", 126, &["nosuch"]),
+        ("shoal exec far.1 nosuch", not_found, &["nosuch"]),
         (
             "shoal exec nosuch true",
             125,

@@ -18,7 +18,7 @@ const ASKED: usize = 30;
 const STACK: &str = r#"
 x-traffic: &traffic
   image: shoal/traffic:1
-  healthcheck: {test: traffic ask --tcp 127.0.0.1:9000 --wait 5000, interval: 1s, start_period: 20s}
+  healthcheck: {test: traffic ask --tcp 127.0.0.1:9000 --wait 5000, interval: 3s, start_period: 20s}
 x-everywhere: &everywhere
   image: shoal/traffic:1
   deploy: {mode: global}

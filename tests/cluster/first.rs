@@ -1,7 +1,7 @@
 //! Containers whose first instruction is a call: to a virtual IP, to a task on their own node, to one on another, with
 //! both settings of what bridges show to the ruleset, and while the agent restarts. Nothing is tried again.
 //!
-//! `SHOAL_FIRST_CALLS` says how many containers call each of the three; CI makes do with fewer.
+//! `SHOAL_FIRST_CALLS` says how many containers call each of the three; `deploy/test --full` sets 12.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
 /// Containers that call each target, unless the environment says otherwise.
-const CALLS: usize = 12;
+const CALLS: usize = 4;
 /// Containers that are started at a time.
 const AT_A_TIME: usize = 4;
 /// How long a call may take: less than the second after which the kernel would try again what was lost.

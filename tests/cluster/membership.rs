@@ -377,7 +377,7 @@ fn a_copied_identity_is_refused_with_both_places_named() -> Result<()> {
         copy(file)?;
     }
     second.sh("systemctl start shoal-agent")?;
-    let log = "journalctl -u shoal-agent -o cat";
+    let log = "journalctl --merge -u shoal-agent -o cat";
     let both = format!("{log} | grep {} | grep -q {}", first.address(), second.address());
     second.wait_sh("the refusal to name both places", SOON, &both)?;
     // The first one is not disturbed.

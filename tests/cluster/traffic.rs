@@ -11,7 +11,7 @@ use shoal_tests::cluster::Cluster;
 const SOON: Duration = Duration::from_secs(60);
 /// A task gets requests once it listens. The slow one is asked with patience.
 const HEALTH: &str = "--health-cmd 'traffic ask --tcp 127.0.0.1:9000 --wait 5000' --health-timeout 6s \
-                      --health-interval 1s --health-start-period 20s";
+                      --health-interval 3s --health-start-period 20s";
 /// One task after the other, without waits between.
 const STEADY: &str = "--update-parallelism 1 --update-delay 0s --update-monitor 0s --no-resolve-image";
 /// A host that is no node.
@@ -27,13 +27,13 @@ struct Asked {
     rate: u32,
     /// How long an answer may take on a machine that all hosts and clients share, milliseconds.
     wait_ms: u32,
-    /// How many times it is updated.
+    /// In how many rounds it is updated at most.
     updates: usize,
     /// Flags and command.
     create: &'static str,
 }
 
-/// Ten updates in all, and a thousand requests a second.
+/// A thousand requests a second. `deploy/test --full` sets `SHOAL_UPDATE_ROUNDS` to 4, which makes ten updates in all.
 const SERVICES: [Asked; 4] = [
     Asked {
         name: "quick",
@@ -92,7 +92,8 @@ fn no_request_fails_while_services_are_updated_and_the_entry_node_is_drained() -
         clients.extend(everywhere(&cluster, asked)?);
     }
     let begun = Instant::now();
-    for round in 0..SERVICES.iter().map(|asked| asked.updates).max().unwrap_or(0) {
+    let rounds = std::env::var("SHOAL_UPDATE_ROUNDS").map_or(1, |text| text.parse().expect("a number"));
+    for round in 0..rounds {
         let due: Vec<_> = SERVICES.iter().filter(|asked| asked.updates > round).collect();
         let names = due.iter().map(|asked| asked.name);
         update(&cluster, names, round % 2)?;

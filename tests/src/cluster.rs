@@ -71,7 +71,7 @@ impl Cluster {
 
     /// Installs Shoal on every host of a bed; the first `managers` become managers, the first `agents` get tasks.
     pub fn form_with(bed: Bed, managers: usize, agents: usize) -> Result<Self> {
-        bed.on_all(|host| package::install(host, "")?.ok().map(drop))?;
+        bed.on_all(package::install_shared)?;
         let cluster = Self { bed, managers };
         let first = cluster.bed.host(1);
         first.wait_sh(

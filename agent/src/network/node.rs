@@ -339,7 +339,7 @@ mod tests {
         let (finished, result) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             for _ in 0..50_000 {
-                network.told();
+                drop(network.told());
             }
             finished.send(())
         });

@@ -1,77 +1,115 @@
 //! Limits how many test hosts run at once.
 //!
-//! All cluster tests start together, and each waits here until the machine has capacity for its bed. The heaviest
-//! waiting bed that fits goes first, so the long multi-host tests start early and the small ones fill the gaps.
+//! All cluster tests start together, and each waits here until the machine has capacity for its bed. The largest waiting
+//! bed goes first, so the long multi-host tests start early and the small ones fill the end of the run. Tests that
+//! generate load run one after another in a lane of their own, which takes a fixed share while any of them remains.
 
 use std::cell::Cell;
+use std::io::Write as _;
 use std::num::NonZero;
-use std::sync::{Condvar, Mutex, PoisonError};
-use std::time::Instant;
+use std::sync::{Condvar, LazyLock, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 /// Hosts mostly wait, so one core carries several. `SHOAL_BED_HOSTS` overrides the resulting limit.
 const HOSTS_PER_CORE: usize = 5;
+/// The capacity that the lane for load tests takes, in hosts.
+const LOAD_LANE: usize = 4;
+/// How long the first beds wait for the other tests to join the queue.
+const GATHER: Duration = Duration::from_millis(300);
 
 static QUEUE: Mutex<Queue> = Mutex::new(Queue {
-    used: 0,
+    running: Vec::new(),
     waiting: Vec::new(),
 });
 static CHANGED: Condvar = Condvar::new();
+static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 thread_local! {
     static HELD: Cell<usize> = const { Cell::new(0) };
 }
 
+/// What a bed needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Demand {
+    Hosts(usize),
+    LoadLane,
+}
+
 struct Queue {
-    used: usize,
-    /// The weights of the waiting beds.
-    waiting: Vec<usize>,
+    running: Vec<Demand>,
+    waiting: Vec<Demand>,
+}
+
+impl Queue {
+    fn admits(&self, demand: Demand, limit: usize) -> bool {
+        let hosts = |demand: &Demand| match demand {
+            Demand::Hosts(count) => *count,
+            Demand::LoadLane => 0,
+        };
+        let Demand::Hosts(count) = demand else {
+            return !self.running.contains(&Demand::LoadLane);
+        };
+        let lane_is_needed = self
+            .running
+            .iter()
+            .chain(&self.waiting)
+            .any(|other| *other == Demand::LoadLane);
+        let used = self.running.iter().map(hosts).sum::<usize>() + if lane_is_needed { LOAD_LANE } else { 0 };
+        let fits = used + count <= limit || self.running.is_empty();
+        fits && self.waiting.iter().all(|other| hosts(other) <= count)
+    }
 }
 
 /// Capacity reserved for one bed, released on drop.
 #[derive(Debug)]
 pub(super) struct Permit {
-    weight: usize,
+    demand: Demand,
     test: String,
-    since: Instant,
+    since: Duration,
 }
 
 impl Permit {
-    /// Waits until `weight` more hosts fit. A test's second bed never waits, because that could deadlock.
-    pub(super) fn acquire(weight: usize) -> Self {
+    /// Waits until the machine has capacity. A test's second bed never waits, because that could deadlock.
+    pub(super) fn acquire(demand: Demand) -> Self {
         let limit = limit();
-        let weight = weight.min(limit);
-        let mut queue = QUEUE.lock().unwrap_or_else(PoisonError::into_inner);
-        if HELD.get() == 0 {
-            queue.waiting.push(weight);
-            // Lighter beds yield to a heavier one even when they fit, or it would wait until the end of the run.
-            let blocked = |queue: &mut Queue| {
-                queue.used + weight > limit || queue.waiting.iter().any(|other| *other > weight)
-            };
-            queue = CHANGED
-                .wait_while(queue, blocked)
-                .unwrap_or_else(PoisonError::into_inner);
-            let position = queue.waiting.iter().position(|other| *other == weight);
-            queue.waiting.swap_remove(position.expect("pushed above"));
-        }
-        queue.used += weight;
+        let lock = || QUEUE.lock().unwrap_or_else(PoisonError::into_inner);
+        lock().waiting.push(demand);
+        std::thread::sleep(GATHER.saturating_sub(STARTED.elapsed()));
+        let blocked = |queue: &mut Queue| HELD.get() == 0 && !queue.admits(demand, limit);
+        let mut queue = CHANGED
+            .wait_while(lock(), blocked)
+            .unwrap_or_else(PoisonError::into_inner);
+        remove_one(&mut queue.waiting, demand);
+        queue.running.push(demand);
         HELD.set(HELD.get() + 1);
         CHANGED.notify_all();
         let test = std::thread::current().name().unwrap_or_default().to_owned();
         Self {
-            weight,
+            demand,
             test,
-            since: Instant::now(),
+            since: STARTED.elapsed(),
         }
     }
 }
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        println!("the bed of {} ran for {:.0?}", self.test, self.since.elapsed());
-        QUEUE.lock().unwrap_or_else(PoisonError::into_inner).used -= self.weight;
+        // The test harness measures the wait too, so only this line shows where the time goes. It bypasses the capture.
+        let (from, to) = (self.since.as_secs(), STARTED.elapsed().as_secs());
+        let line = format!("bed ran {:>3} s, from {from} s: {}\n", to - from, self.test);
+        let _best_effort = std::io::stderr().write_all(line.as_bytes());
+        remove_one(
+            &mut QUEUE.lock().unwrap_or_else(PoisonError::into_inner).running,
+            self.demand,
+        );
         HELD.set(HELD.get().saturating_sub(1));
         CHANGED.notify_all();
     }
+}
+
+fn remove_one(demands: &mut Vec<Demand>, demand: Demand) {
+    let position = demands.iter().position(|other| *other == demand);
+    demands.swap_remove(position.expect("the permit added it"));
 }
 
 fn limit() -> usize {

@@ -12,7 +12,7 @@ use super::layout::Layout;
 use super::run::{BedError, Result, make_dir, must, write};
 
 /// Counts changes of the recipe below, so that an old archive is not used for a new recipe.
-const RECIPE: u32 = 5;
+const RECIPE: u32 = 6;
 const BUSYBOX: &str = "/bin/busybox";
 /// Every image the archive holds.
 pub const IMAGES: [&str; 6] = [
@@ -129,9 +129,10 @@ fn make_archive(host: &Host, archive: &Path) -> Result<()> {
     let program = traffic()?.to_string_lossy().into_owned();
     must("cp", &[&program, &root.join("bin/traffic").to_string_lossy()])?;
     root_file_system(&root, &serve, &[("bin/serve", TRAFFIC)])?;
-    // Time enough for a machine on which many hosts start something: slow is not broken, and 3 says no at once.
-    let check = "HEALTHCHECK --interval=1s --timeout=20s --retries=3 CMD /bin/healthy";
-    for version in 1..=3 {
+    for (version, interval) in [(1, "3s"), (2, "3s"), (3, "1s")] {
+        // Each check starts runc, which is expensive, so only the failing image is checked often. The timeout allows for a
+        // busy machine.
+        let check = format!("HEALTHCHECK --interval={interval} --timeout=20s --retries=3 CMD /bin/healthy");
         host.sh(&format!(
             "docker import -c 'CMD [\"/bin/web\"]' -c 'ENV VERSION={version}' -c 'EXPOSE 8000' -c '{check}' \
              {} shoal/web:{version}",

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::Once;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use capacity::Permit;
+use capacity::{Demand, Permit};
 pub use host::{EXEC_WITHIN, Host};
 pub use layout::{Layout, MAX_HOSTS};
 pub use roots::Engine;
@@ -41,8 +41,8 @@ pub struct Options {
     pub engines: Vec<Engine>,
     /// The Engines' live-restore.
     pub live_restore: LiveRestore,
-    /// The CPU that the test's own load needs, as a number of idle hosts. That many fewer hosts run beside it.
-    pub extra_load: usize,
+    /// Whether the test generates load. Only one such test runs at a time, with fewer hosts beside it.
+    pub generates_load: bool,
     /// One machine id for all hosts (a cloned disk); `None` gives each its own.
     pub machine_id: Option<String>,
 }
@@ -52,7 +52,7 @@ impl Default for Options {
         Self {
             engines: Engine::defaults(),
             live_restore: LiveRestore::On,
-            extra_load: 0,
+            generates_load: false,
             machine_id: None,
         }
     }
@@ -62,7 +62,7 @@ impl Options {
     /// The defaults, for a test whose own load keeps about one core busy.
     pub fn under_load() -> Self {
         Self {
-            extra_load: 4,
+            generates_load: true,
             ..Self::default()
         }
     }
@@ -107,7 +107,11 @@ impl Bed {
         let mut cleaned = Ok(());
         CLEAN_UP.call_once(|| cleaned = clean_up_orphans());
         cleaned?;
-        let permit = Permit::acquire(count + options.extra_load);
+        let permit = Permit::acquire(if options.generates_load {
+            Demand::LoadLane
+        } else {
+            Demand::Hosts(count)
+        });
         let serial = MADE.fetch_add(1, Ordering::Relaxed);
         let mut bed = Self::make(
             &format!("b{}x{serial}", std::process::id()),

@@ -71,6 +71,16 @@ pub fn install(host: &Host, arguments: &str) -> Result<Output> {
     host.exec_within(INSTALL_WITHIN, &format!("shoal-package/install.sh {arguments}"))
 }
 
+/// Like [`install`], but the installed programs are scripts that run one shared copy. Copying the debug programs to every host
+/// would be a large part of a test's cost.
+pub fn install_shared(host: &Host) -> Result<()> {
+    unpack(host)?;
+    let install = r#"set -e; cd shoal-package; shared=$(readlink bin); rm bin; mkdir bin
+        for program in $(ls "$shared"); do printf '#!/bin/sh\nexec %s "$@"\n' "$shared/$program" >"bin/$program"; done
+        ./install.sh"#;
+    host.exec_within(INSTALL_WITHIN, install)?.ok().map(drop)
+}
+
 /// A folder that all hosts see, with what is in the tarball. Once for each tarball: on every host it was a sixth of all work.
 fn unpacked() -> Result<String> {
     const UNPACK: &str = r#"set -e; mkdir -p "$2"; exec 9<"$2"; flock 9

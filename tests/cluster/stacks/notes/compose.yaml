@@ -11,7 +11,7 @@ services:
     networks: [front, back]
     secrets: [db_password]
     depends_on: {db: {condition: service_healthy}}
-    healthcheck: {test: "wget -q -O /dev/null http://127.0.0.1:8000/version", interval: 2s, timeout: 20s, start_period: 120s}
+    healthcheck: {test: "wget -q -O /dev/null http://127.0.0.1:8000/version", interval: 4s, timeout: 20s, start_period: 120s}
     deploy:
       replicas: 3
       update_config: {order: start-first, monitor: 1s}
@@ -22,7 +22,7 @@ services:
     secrets: [db_password]
     configs: [{source: schema, target: /docker-entrypoint-initdb.d/schema.sql}]
     volumes: ["data:/var/lib/postgresql/data"]
-    healthcheck: {test: "pg_isready -h 127.0.0.1", interval: 2s, timeout: 20s, start_period: 120s}
+    healthcheck: {test: "pg_isready -h 127.0.0.1", interval: 4s, timeout: 20s, start_period: 120s}
     deploy: {placement: {constraints: [node.hostname == h1]}}
 networks: {front: {}, back: {}}
 volumes: {data: {}}
