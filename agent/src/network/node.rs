@@ -381,6 +381,8 @@ mod tests {
         let kernel = FakeKernel::default();
         kernel.lack(&[Feature::Marks, Feature::Fence]);
         let mut network = NodeNetwork::start(Arc::new(kernel), PathBuf::from("/nowhere/keys"), Ipv6::Off);
+        // The probes bind a real port, which another test may hold.
+        network._probing.abort();
         network.show(&Bench::new().local);
         assert_eq!(network.applied(7), 7);
         assert!(!network.is_cleared());
