@@ -177,8 +177,9 @@ fn requests_fail_without_the_drain() -> Result<()> {
         "service create --name second --network front --replicas 2 --drain 8s --stop-signal KILL {STEADY} \
          {HEALTH} shoal/traffic:1 traffic serve --tcp 9000 --delay 3000"
     ))?;
-    // An answer takes longer than an Engine that has much to do takes to kill.
-    let load = "--clients 40 --rate 100 --wait 12000 --keep 1";
+    // An answer takes longer than an Engine that has much to do takes to kill. The rate spreads the requests over
+    // that time, so some have just begun whenever a task leaves traffic.
+    let load = "--clients 40 --rate 10 --wait 12000 --keep 1";
     let (host, at) = (cluster.bed.host(1), "second:9000");
     let clients = Clients::start(host, Within::Container, at, load, "drained")?;
     update(&cluster, ["second"].into_iter(), 0)?;

@@ -320,6 +320,8 @@ fn load(given: &Options) -> Result<ExitCode, String> {
         for client in 0..clients {
             let load = &load;
             scope.spawn(move || {
+                // Clients that start together would stay in step, and leave gaps with no request in flight.
+                thread::sleep(Duration::from_micros(1_000_000 * client / rate));
                 load.run(if client % 2 == 0 {
                     Duration::ZERO
                 } else {
