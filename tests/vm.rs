@@ -121,7 +121,7 @@ fn limits_apply_under_cgroup_v2_and_top_reports_them(Fixture { vm, cluster }: &F
     );
     assert_eq!(vm.sh(&read)?, format!("{}\n50000 100000\n50", 64 * MIB));
 
-    let top = cluster.list("top --once limited")?;
+    let top = cluster.list("top --no-stream limited")?;
     assert_eq!(top[0]["MemoryLimitBytes"], 64 * MIB, "{top:?}");
     assert_eq!(top[0]["Processes"], 2, "{top:?}");
     assert!(

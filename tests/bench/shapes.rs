@@ -146,11 +146,11 @@ impl Arena<'_> {
 
 fn create(arena: &Arena<'_>, name: &str, replicas: usize, reach: Reach) -> Result<Vec<Measured>> {
     let own = arena.peer.own_units();
-    let (own_before, engine_before) = (arena.cpu_s(own), arena.cpu_s(&["docker"]));
+    let (own_before, engine_before) = (arena.cpu_s(own), arena.cpu_s(&["docker", "containerd"]));
     let since = arena.create(replicas, reach)?;
     let took = until_started(arena.bed, OF, (since, replicas))?;
     let own_s = arena.cpu_s(own) - own_before;
-    let all_s = own_s + arena.cpu_s(&["docker"]) - engine_before;
+    let all_s = own_s + arena.cpu_s(&["docker", "containerd"]) - engine_before;
     arena.clean()?;
     let mut found = vec![measured(format!("{name} (s)"), took)];
     if replicas >= 100 {

@@ -118,6 +118,7 @@ fn hosts_run_systemd_with_the_chosen_engine_and_reboot_cleanly() -> Result<()> {
     assert!(bed.host(3).engine_api()? >= 48, "{found:?}");
 
     let host = bed.host(1);
+    assert!(host.unit_cpu("docker")? > Duration::ZERO);
     host.sh("systemd-run --remain-after-exit -p 'ExecStop=touch /root/stopped' true")?;
     host.reboot_cleanly()?;
     host.sh("test -e /root/stopped && docker version")?;

@@ -339,13 +339,17 @@ impl Host {
             .map_err(|_| BedError::Refused(format!("{unit}: no process id in {text:?}")))
     }
 
-    /// CPU time that a unit's processes have used since it started (`docker`, `shoal-manager`, …).
+    /// CPU time of a unit's running processes and of the children they have waited for. It is read from `/proc`, because
+    /// systemd counts nothing where cgroup v1 mounts `cpu` and `cpuacct` apart.
     pub fn unit_cpu(&self, unit: &str) -> Result<Duration> {
-        let text = self.sh(&format!("systemctl show -p CPUUsageNSec --value {unit}"))?;
-        let nanos = text
+        let text = self.sh(&format!(
+            "for cgroup in $(grep -ls '/{unit}.service$' /proc/[0-9]*/cgroup); do sed 's/.*) //' ${{cgroup%cgroup}}stat; done | \
+             awk -v hz=$(getconf CLK_TCK) '{{ ticks += $12 + $13 + $14 + $15 }} END {{ printf \"%d\", ticks * 1000 / hz }}'"
+        ))?;
+        let millis = text
             .parse()
             .map_err(|_| BedError::Refused(format!("{unit}: no CPU time in {text:?}")));
-        nanos.map(Duration::from_nanos)
+        millis.map(Duration::from_millis)
     }
 
     /// Resident memory of a unit's first process, in KiB.
