@@ -24,7 +24,8 @@ impl Space {
             .spawn()
             .expect("unshare runs");
         let space = Self { holder };
-        let ours = read_link("/proc/self/ns/net").expect("proc");
+        // The holder starts in this thread's namespace, which `within` may have changed.
+        let ours = read_link("/proc/thread-self/ns/net").expect("proc");
         until("a namespace (these tests need root)", || {
             read_link(space.file()).is_ok_and(|theirs| theirs != ours)
         });
