@@ -1,12 +1,11 @@
 //! A cluster of one bed host (h1) and a VM with Debian's stock kernel: cgroup v2, the systemd cgroup driver, AppArmor, kernel
 //! WireGuard, and real firewalld and ufw. Software emulation makes these tests slow, so only `deploy/test --full` runs them.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_tests::bed::vm::{ADDRESS, Vm};
 use shoal_tests::bed::{Output, Result, image, package, wait_for};
-use shoal_tests::cluster::{Cluster, PORT};
+use shoal_tests::cluster::{Cluster, PORT, wait_for_responses};
 
 const SOON: Duration = Duration::from_secs(300);
 const ON_VM: &str = "--detach --constraint node.hostname==vm --no-resolve-image";
@@ -81,15 +80,7 @@ fn wait_for_traffic(Fixture { vm, cluster }: &Fixture) -> Result<()> {
         ("the published port on the VM", &|| outside(ADDRESS)),
     ];
     for (path, request) in paths {
-        wait_for(path, SOON, || {
-            let responses = request().map_err(|error| error.to_string())?;
-            let tasks: BTreeSet<_> = responses.lines().map(|line| line.split(' ').next()).collect();
-            if tasks.len() == 2 && !responses.contains("lost") {
-                Ok(())
-            } else {
-                Err(responses.clone())
-            }
-        })?;
+        wait_for_responses(path, 2, SOON, request)?;
     }
     Ok(())
 }

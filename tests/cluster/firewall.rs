@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use shoal_tests::bed::{Bed, Engine, Host, Output, Result, image, wait_for};
-use shoal_tests::cluster::Cluster;
+use shoal_tests::bed::{Bed, Engine, Host, Result, image};
+use shoal_tests::cluster::{Cluster, wait_for_responses};
 
 const DEADLINE: Duration = Duration::from_secs(180);
 const PURGE: &str = "/usr/local/lib/shoal/uninstall.sh --purge";
@@ -12,32 +12,23 @@ const REQUESTS: &str = "--count 30 --fresh yes --wait 2000";
 
 /// Waits until both tasks of the service `web` answer every request: from each task, and from outside through each node.
 fn wait_for_traffic(cluster: &Cluster) -> Result<()> {
-    let both_answer = |output: Result<String>| {
-        let output = output.map_err(|error| error.to_string())?;
-        let tasks: std::collections::BTreeSet<_> =
-            output.lines().map(|line| line.split(' ').next()).collect();
-        if tasks.len() == 2 && !output.contains("lost") {
-            Ok(())
-        } else {
-            Err(output.clone())
-        }
-    };
     let task = "$(docker ps --quiet --filter label=com.docker.swarm.service.name=web)";
     let client = image::traffic()?;
     for host in cluster.bed.hosts() {
         let inside = format!("docker exec {task} traffic ask --tcp web:9000 {REQUESTS}");
-        wait_for(&format!("the overlay from {}", host.name()), DEADLINE, || {
-            both_answer(host.sh(&inside))
+        wait_for_responses(&format!("the overlay from {}", host.name()), 2, DEADLINE, || {
+            host.sh(&inside)
         })?;
         let outside = format!(
             "{} ask --tcp {}:9000 {REQUESTS}",
             client.display(),
             host.address()
         );
-        wait_for(
+        wait_for_responses(
             &format!("the published port on {}", host.name()),
+            2,
             DEADLINE,
-            || both_answer(cluster.bed.at_switch(&outside).and_then(Output::ok)),
+            || cluster.bed.at_switch(&outside)?.ok(),
         )?;
     }
     Ok(())

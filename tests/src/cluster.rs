@@ -182,28 +182,12 @@ impl Cluster {
         })
     }
 
-    /// The containers of a service that run, on all hosts that have power.
+    /// The containers of a service that run, on all hosts whose Engine responds.
     pub fn running(&self, service: &str) -> Result<Vec<Running>> {
-        let filter = format!("--filter label=com.docker.swarm.service.name={service}");
-        let look = format!(
-            "ids=$(docker ps --no-trunc --quiet {filter}); [ -z \"$ids\" ] || docker inspect --format \
-             '{{{{.Id}}}} {{{{.State.StartedAt}}}} {{{{.Config.Image}}}}' $ids"
-        );
-        let mut found = Vec::new();
-        for host in self.bed.hosts().iter().filter(|host| host.is_on()) {
-            let Ok(text) = host.sh(&look) else { continue };
-            for line in text.lines() {
-                let mut words = line.split_whitespace().map(str::to_owned);
-                let mut word = || words.next().unwrap_or_default();
-                let (container, started_at, image) = (word(), word(), word());
-                found.push(Running {
-                    host: host.number(),
-                    container,
-                    started_at,
-                    image,
-                });
-            }
-        }
+        let hosts = self.bed.hosts().iter();
+        let mut found: Vec<Running> = hosts
+            .flat_map(|host| running_on(host, service).unwrap_or_default())
+            .collect();
         found.sort();
         Ok(found)
     }
@@ -229,6 +213,25 @@ impl Cluster {
     }
 }
 
+/// The running containers of a service on one host.
+fn running_on(host: &Host, service: &str) -> Result<Vec<Running>> {
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let containers = host.engine_get("/containers/json")?;
+    let containers = containers.as_array().into_iter().flatten();
+    containers
+        .filter(|container| container["Labels"]["com.docker.swarm.service.name"] == service)
+        .map(|container| {
+            let details = host.engine_get(&format!("/containers/{}/json", text(&container["Id"])))?;
+            Ok(Running {
+                host: host.number(),
+                container: text(&details["Id"]),
+                started_at: text(&details["State"]["StartedAt"]),
+                image: text(&details["Config"]["Image"]),
+            })
+        })
+        .collect()
+}
+
 /// The host of the leader, if that manager answers at once and knows one.
 fn leader_as_told_by(host: &Host) -> Option<usize> {
     let out = host
@@ -240,6 +243,28 @@ fn leader_as_told_by(host: &Host) -> Option<usize> {
         .iter()
         .find(|manager| manager["Leader"] == true)?;
     leads["Hostname"].as_str()?.trim_start_matches('h').parse().ok()
+}
+
+/// Repeats `request`, a run of `traffic ask`, until `tasks` different tasks respond and no request is lost.
+pub fn wait_for_responses(
+    path: &str,
+    tasks: usize,
+    within: Duration,
+    request: impl Fn() -> Result<String>,
+) -> Result<()> {
+    wait_for(
+        &format!("{tasks} tasks to respond through {path}"),
+        within,
+        || {
+            let responses = request().map_err(|error| error.to_string())?;
+            let senders: BTreeSet<_> = responses.lines().map(|line| line.split(' ').next()).collect();
+            if senders.len() == tasks && !responses.contains("lost") {
+                Ok(())
+            } else {
+                Err(responses)
+            }
+        },
+    )
 }
 
 /// The containers' ids: equal sets mean that nothing was replaced.

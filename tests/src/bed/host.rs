@@ -2,8 +2,12 @@
 //! cut. Every method blocks, and fails at its deadline.
 
 use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+
+use serde_json::Value;
 
 use super::layout::{HostLayout, Layout, NET6};
 use super::roots::{self, Engine};
@@ -15,7 +19,6 @@ const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin";
 pub const EXEC_WITHIN: Duration = Duration::from_secs(120);
 const BOOT_WITHIN: Duration = Duration::from_secs(120);
 const INSTALL_WITHIN: Duration = Duration::from_secs(400);
-const BOOT_ID: &str = "cat /proc/sys/kernel/random/boot_id";
 const POWER_OFF_WITHIN: Duration = Duration::from_secs(60);
 
 /// A host of a [`super::Bed`].
@@ -130,15 +133,12 @@ impl Host {
         let start = r#"setsid --fork flock --close "$1/power" sh "$2" "$1" >"$1/console.log" 2>&1"#;
         let (dir, script) = (self.layout.dir.to_string_lossy(), self.bed.boot_script());
         must("sh", &["-c", start, "boot", &dir, &script.to_string_lossy()])?;
-        self.wait_booted("")
+        self.wait_booted()
     }
 
-    /// Waits for the end of a boot whose id is not `previous_boot`.
-    fn wait_booted(&self, previous_boot: &str) -> Result<()> {
-        let booted = format!(
-            "[ \"$({BOOT_ID})\" != '{previous_boot}' ] && systemctl is-system-running --wait | grep -x -e running -e degraded"
-        );
-        let result = self.wait_sh("the boot", BOOT_WITHIN, &booted);
+    fn wait_booted(&self) -> Result<()> {
+        let booted = "systemctl is-system-running --wait | grep -x -e running -e degraded";
+        let result = self.wait_sh("the boot", BOOT_WITHIN, booted);
         result.map(drop).map_err(|error| {
             let console = read(&self.layout.dir.join("console.log")).unwrap_or_default();
             BedError::Refused(format!("{error}\n{console}"))
@@ -147,10 +147,19 @@ impl Host {
 
     /// Runs `systemctl reboot`, and waits until the host has shut down and booted again.
     pub fn reboot_cleanly(&self) -> Result<()> {
-        let boot = self.sh(BOOT_ID)?;
-        // The shutdown may end the command before it exits.
-        self.exec("systemctl reboot")?;
-        self.wait_booted(&boot)
+        // No command may be inside the host at the end of the shutdown. systemd stops all processes for a moment, nsenter
+        // then stops itself, and its unreaped child keeps the PID namespace alive. So a timer starts the reboot.
+        let previous = self.need_power()?;
+        self.sh("systemd-run --on-active=1 --timer-property=AccuracySec=100ms systemctl reboot")?;
+        wait_for(
+            &format!("{} to shut down", self.name()),
+            BOOT_WITHIN,
+            || match self.pid() {
+                Some(pid) if pid == previous => Err("systemd still runs".to_owned()),
+                _ => Ok(()),
+            },
+        )?;
+        self.wait_booted()
     }
 
     /// Upgrades an [`Engine::V26`] to the packages of [`Engine::V28`] and restarts it. It keeps its image store.
@@ -167,6 +176,24 @@ impl Host {
              -o Dpkg::Options::=--force-confold {packages}"
         );
         self.exec_within(INSTALL_WITHIN, &install)?.ok().map(drop)
+    }
+
+    /// Sends a GET request to the Engine's API. Polling this way costs far less CPU than starting the docker CLI.
+    pub fn engine_get(&self, path: &str) -> Result<Value> {
+        let socket = self.layout.inside(self.need_power()?, "/run/docker.sock");
+        let request = || {
+            let mut stream = UnixStream::connect(&socket)?;
+            stream.set_read_timeout(Some(EXEC_WITHIN))?;
+            stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
+            let mut response = String::new();
+            stream.read_to_string(&mut response).map(|_| response)
+        };
+        let response = request().map_err(|source| BedError::File { path: socket, source })?;
+        let body = response
+            .strip_prefix("HTTP/1.0 200")
+            .and_then(|rest| rest.split_once("\r\n\r\n"));
+        body.and_then(|(_, body)| serde_json::from_str(body).ok())
+            .ok_or_else(|| BedError::Refused(format!("GET {path} on {}: {response}", self.name())))
     }
 
     /// The second number of the Engine's API: 41 for Engine 20.10, 48 for 28.0.
