@@ -1,28 +1,25 @@
-//! Small images without a registry, made once from the machine's static busybox and loaded on every host, so that
-//! image ids agree. `shoal/web:1|2|3` answers HTTP with hostname and version (3 fails its health check on
-//! purpose), `shoal/traffic:1|2` answers datagrams and lines on port 9000, `shoal/idle:1` waits. All of them end at once
-//! on TERM.
+//! The test images. They share one layer with the machine's static busybox, and every host loads the same archive, so image
+//! ids agree without a registry. All of them exit at once on SIGTERM.
+//!
+//! | image | behaviour |
+//! | --- | --- |
+//! | `shoal/web:1`, `:2` | serves its hostname and version over HTTP on port 8000, and has a health check |
+//! | `shoal/web:3` | the same, but its health check fails |
+//! | `shoal/traffic:1`, `:2` | responds to datagrams and lines on port 9000 |
+//! | `shoal/idle:1` | waits |
 
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+
+use serde_json::{Value, json};
 
 use super::host::Host;
 use super::layout::Layout;
 use super::run::{BedError, Result, make_dir, must, write};
 
-/// Counts changes of the recipe below, so that an old archive is not used for a new recipe.
-const RECIPE: u32 = 6;
 const BUSYBOX: &str = "/bin/busybox";
-/// Every image the archive holds.
-pub const IMAGES: [&str; 6] = [
-    "shoal/web:1",
-    "shoal/web:2",
-    "shoal/web:3",
-    "shoal/traffic:1",
-    "shoal/traffic:2",
-    "shoal/idle:1",
-];
+const SECOND_NS: u64 = 1_000_000_000;
 /// The program `traffic`, which is part of this package and is built once more as a static program.
 const TRAFFIC_SOURCE: &str = include_str!("../bin/traffic.rs");
 
@@ -42,14 +39,13 @@ const TRAFFIC: &str = "#!/bin/sh\ntrap 'kill $!; exit 0' TERM INT\n\
 static ARCHIVE: Mutex<()> = Mutex::new(());
 static PROGRAM: Mutex<()> = Mutex::new(());
 
-/// Loads all [`IMAGES`] on every one of `hosts`.
+/// Loads all test images on each of `hosts`.
 pub fn load(hosts: &[Host]) -> Result<()> {
-    let Some(first) = hosts.first() else { return Ok(()) };
     let archive = archive_path()?;
     {
         let _only_one_builds = ARCHIVE.lock().unwrap_or_else(PoisonError::into_inner);
         if !archive.exists() {
-            make_archive(first, &archive)?;
+            make_archive(&archive)?;
         }
     }
     let load = format!("docker load --quiet --input {}", archive.display());
@@ -60,7 +56,8 @@ fn archive_path() -> Result<PathBuf> {
     let size = std::fs::metadata(BUSYBOX)
         .map(|meta| meta.len())
         .map_err(|_| BedError::Refused(format!("{BUSYBOX} is missing: apt-get install busybox-static")))?;
-    Ok(folder()?.join(format!("recipe-{RECIPE}-{size}-{:x}.tar", traffic_digest())))
+    let inputs = (size, include_str!("image.rs"), TRAFFIC_SOURCE);
+    Ok(folder()?.join(format!("images-{:x}.tar", cache_key(inputs))))
 }
 
 fn folder() -> Result<PathBuf> {
@@ -69,15 +66,15 @@ fn folder() -> Result<PathBuf> {
     Ok(folder)
 }
 
-fn traffic_digest() -> u64 {
+fn cache_key(inputs: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
-    TRAFFIC_SOURCE.hash(&mut hasher);
+    inputs.hash(&mut hasher);
     hasher.finish()
 }
 
 /// The static program `traffic`, for whoever asks from a host; built when it is first needed.
 pub fn traffic() -> Result<PathBuf> {
-    let program = folder()?.join(format!("traffic-{:x}", traffic_digest()));
+    let program = folder()?.join(format!("traffic-{:x}", cache_key(TRAFFIC_SOURCE)));
     let _only_one_builds = PROGRAM.lock().unwrap_or_else(PoisonError::into_inner);
     if program.exists() {
         return Ok(program);
@@ -107,54 +104,63 @@ pub fn traffic() -> Result<PathBuf> {
     Ok(program)
 }
 
-fn make_archive(host: &Host, archive: &Path) -> Result<()> {
+/// The name and the container configuration of each image.
+fn images() -> Vec<(String, Value)> {
+    // A health check costs about 0.1 s of CPU, so the healthy images are checked rarely once they are up. Engine 20.10 has no
+    // start interval, and waits a whole interval for the first check. The timeout allows for a busy machine.
+    let passing = json!({
+        "Test": ["CMD", "/bin/healthy"], "Timeout": 20 * SECOND_NS, "Retries": 3,
+        "Interval": 7 * SECOND_NS, "StartPeriod": 10 * SECOND_NS, "StartInterval": SECOND_NS,
+    });
+    let failing = json!({"Test": ["CMD", "/bin/healthy"], "Timeout": 20 * SECOND_NS, "Retries": 3, "Interval": SECOND_NS});
+    let web = [(1, &passing), (2, &passing), (3, &failing)].map(|(version, check)| {
+        let config = json!({
+            "Cmd": ["/bin/web"], "Env": [format!("VERSION={version}")], "ExposedPorts": {"8000/tcp": {}}, "Healthcheck": check,
+        });
+        (format!("shoal/web:{version}"), config)
+    });
+    let traffic = [1, 2].map(|version| {
+        let config = json!({"Cmd": ["/bin/serve"], "Env": [format!("VERSION={version}")]});
+        (format!("shoal/traffic:{version}"), config)
+    });
+    let idle = ("shoal/idle:1".to_owned(), json!({"Cmd": ["/bin/idle"]}));
+    web.into_iter().chain(traffic).chain([idle]).collect()
+}
+
+/// Writes an archive in the format of `docker save`.
+fn make_archive(archive: &Path) -> Result<()> {
     let work = archive.with_extension(format!("work-{}", std::process::id()));
-    let (web, idle, serve) = (
-        work.join("web.tar"),
-        work.join("idle.tar"),
-        work.join("traffic.tar"),
+    let (content, fresh) = (work.join("content"), work.join("images.tar"));
+    let layer = content.join("layer.tar");
+    make_dir(&content)?;
+    make_layer(&work.join("root"), &layer)?;
+    let digest = format!(
+        "sha256:{}",
+        &must("sha256sum", &[&layer.to_string_lossy()])?[..64]
     );
-    root_file_system(
-        &work.join("web"),
-        &web,
+    let architecture = must("dpkg", &["--print-architecture"])?;
+    let mut manifest = Vec::new();
+    for (number, (name, config)) in images().into_iter().enumerate() {
+        let created = "2025-01-01T00:00:00Z";
+        let image = json!({
+            "architecture": architecture, "os": "linux", "created": created, "history": [{"created": created}],
+            "config": config, "rootfs": {"type": "layers", "diff_ids": [digest]},
+        });
+        let file = format!("{number}.json");
+        write(&content.join(&file), image.to_string())?;
+        manifest.push(json!({"Config": file, "RepoTags": [name], "Layers": ["layer.tar"]}));
+    }
+    write(&content.join("manifest.json"), json!(manifest).to_string())?;
+    must(
+        "tar",
         &[
-            ("bin/web", WEB),
-            ("bin/healthy", HEALTHY),
-            ("www/cgi-bin/index.cgi", WEB_PAGE),
+            "-C",
+            &content.to_string_lossy(),
+            "-cf",
+            &fresh.to_string_lossy(),
+            ".",
         ],
     )?;
-    root_file_system(&work.join("idle"), &idle, &[("bin/idle", IDLE)])?;
-    let root = work.join("traffic");
-    make_dir(&root.join("bin"))?;
-    let program = traffic()?.to_string_lossy().into_owned();
-    must("cp", &[&program, &root.join("bin/traffic").to_string_lossy()])?;
-    root_file_system(&root, &serve, &[("bin/serve", TRAFFIC)])?;
-    for (version, interval) in [(1, "3s"), (2, "3s"), (3, "1s")] {
-        // Each check starts runc, which is expensive, so only the failing image is checked often. The timeout allows for a
-        // busy machine.
-        let check = format!("HEALTHCHECK --interval={interval} --timeout=20s --retries=3 CMD /bin/healthy");
-        host.sh(&format!(
-            "docker import -c 'CMD [\"/bin/web\"]' -c 'ENV VERSION={version}' -c 'EXPOSE 8000' -c '{check}' \
-             {} shoal/web:{version}",
-            web.display()
-        ))?;
-    }
-    for version in 1..=2 {
-        host.sh(&format!(
-            "docker import -c 'CMD [\"/bin/serve\"]' -c 'ENV VERSION={version}' {} shoal/traffic:{version}",
-            serve.display()
-        ))?;
-    }
-    host.sh(&format!(
-        "docker import -c 'CMD [\"/bin/idle\"]' {} shoal/idle:1",
-        idle.display()
-    ))?;
-    let fresh = work.join("images.tar");
-    host.sh(&format!(
-        "docker save --output {} {}",
-        fresh.display(),
-        IMAGES.join(" ")
-    ))?;
     // Two beds may do this at once: the archive appears whole or not at all.
     std::fs::rename(&fresh, archive).map_err(|source| BedError::File {
         path: archive.to_owned(),
@@ -163,7 +169,7 @@ fn make_archive(host: &Host, archive: &Path) -> Result<()> {
     std::fs::remove_dir_all(&work).map_err(|source| BedError::File { path: work, source })
 }
 
-fn root_file_system(root: &Path, tar: &Path, scripts: &[(&str, &str)]) -> Result<()> {
+fn make_layer(root: &Path, tar: &Path) -> Result<()> {
     let path = |at: &Path| at.to_string_lossy().into_owned();
     for folder in [
         "bin",
@@ -191,7 +197,14 @@ fn root_file_system(root: &Path, tar: &Path, scripts: &[(&str, &str)]) -> Result
         "root:x:0:0:root:/root:/bin/sh\nweb:x:1000:1000:web:/:/bin/sh\n",
     )?;
     write(&root.join("etc/group"), "root:x:0:\nweb:x:1000:\nstaff:x:50:\n")?;
-    for (name, script) in scripts {
+    must("cp", &[&path(&traffic()?), &path(&root.join("bin/traffic"))])?;
+    for (name, script) in [
+        ("bin/web", WEB),
+        ("bin/healthy", HEALTHY),
+        ("www/cgi-bin/index.cgi", WEB_PAGE),
+        ("bin/serve", TRAFFIC),
+        ("bin/idle", IDLE),
+    ] {
         let file = root.join(name);
         write(&file, script)?;
         must("chmod", &["755", &path(&file)])?;
