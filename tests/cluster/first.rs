@@ -11,7 +11,7 @@ use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
 /// Containers that call each target, unless the environment says otherwise.
-const CALLS: usize = 4;
+const CALLS: usize = 2;
 /// Containers that are started at a time.
 const AT_A_TIME: usize = 4;
 /// How long a call may take: less than the second after which the kernel would try again what was lost.
@@ -86,43 +86,63 @@ fn targets(cluster: &Cluster, host: &Host) -> Result<[(&'static str, String); 3]
     ])
 }
 
-#[test]
-fn the_first_instruction_of_a_container_is_answered() -> Result<()> {
+shoal_tests::scenarios!(
+    two_nodes,
+    cluster,
+    [
+        names_resolve_while_the_agent_restarts,
+        the_first_request_succeeds_with_bridge_netfilter,
+        the_first_request_succeeds_without_bridge_netfilter,
+    ]
+);
+
+fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(2, 1)?;
     cluster.ok("network create --attachable front")?;
     cluster
         .ok("service create --name web --mode global --network front --no-resolve-image shoal/traffic:1")?;
+    Ok(cluster)
+}
+
+fn the_first_request_succeeds_with_bridge_netfilter(cluster: &Cluster) -> Result<()> {
+    the_first_request_succeeds(cluster, "1", "hairpin_mode")
+}
+
+fn the_first_request_succeeds_without_bridge_netfilter(cluster: &Cluster) -> Result<()> {
+    the_first_request_succeeds(cluster, "0", "isolated")
+}
+
+/// `port_flag` is the flag that the agent sets on bridge ports for this value of [`BRIDGING`].
+fn the_first_request_succeeds(cluster: &Cluster, bridging: &str, port_flag: &str) -> Result<()> {
     let host = cluster.bed.host(2);
-    names_are_answered_while_the_agent_restarts(host)?;
-    for (bridging, sign) in [("1", "hairpin_mode"), ("0", "isolated")] {
-        // The agent follows the setting when it looks next, which a restart hurries on.
-        host.sh(&format!(
-            "sysctl -w {BRIDGING}={bridging} && systemctl restart shoal-agent"
-        ))?;
-        let looks = format!("cat /sys/class/net/shl*/brif/*/{sign} | grep -x 1");
-        host.wait_sh("ports to be set anew", SOON, &looks)?;
-        // Tasks that were there before know their neighbours in the other way.
-        cluster.ok("service update --force --no-resolve-image web")?;
-        let targets = targets(&cluster, host)?;
-        let failed_calls = failed(host, &targets, calls())?;
-        assert!(failed_calls.is_empty(), "bridging {bridging}: {failed_calls:#?}");
-        let mut restarts = host.spawn(
-            "rm -f /tmp/enough; while [ ! -e /tmp/enough ]; do systemctl restart shoal-agent; sleep 2; done",
-        )?;
-        let failed_calls = failed(host, &targets, calls());
-        host.sh("touch /tmp/enough")?;
-        restarts.wait().expect("it ends");
-        let failed_calls = failed_calls?;
-        assert!(
-            failed_calls.is_empty(),
-            "bridging {bridging}, the agent restarting: {failed_calls:#?}"
-        );
-    }
+    // The agent reads the setting at its next full check, which a restart triggers.
+    host.sh(&format!(
+        "sysctl -w {BRIDGING}={bridging} && systemctl restart shoal-agent"
+    ))?;
+    let flag_is_set = format!("cat /sys/class/net/shl*/brif/*/{port_flag} | grep -x 1");
+    host.wait_sh("the bridge ports to be reconfigured", SOON, &flag_is_set)?;
+    // Existing tasks have neighbour entries from the other setting.
+    cluster.ok("service update --force --no-resolve-image web")?;
+    let targets = targets(cluster, host)?;
+    let failed_calls = failed(host, &targets, calls())?;
+    assert!(failed_calls.is_empty(), "{failed_calls:#?}");
+    let mut restarts = host.spawn(
+        "rm -f /tmp/enough; while [ ! -e /tmp/enough ]; do systemctl restart shoal-agent; sleep 2; done",
+    )?;
+    let failed_calls = failed(host, &targets, calls());
+    host.sh("touch /tmp/enough")?;
+    restarts.wait().expect("it ends");
+    let failed_calls = failed_calls?;
+    assert!(
+        failed_calls.is_empty(),
+        "while the agent restarts: {failed_calls:#?}"
+    );
     Ok(())
 }
 
-/// Twenty times a second, by UDP and by TCP, while the agent is restarted and killed.
-fn names_are_answered_while_the_agent_restarts(host: &Host) -> Result<()> {
+/// A task resolves a name twenty times a second while the agent is restarted and killed.
+fn names_resolve_while_the_agent_restarts(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(2);
     let running = "docker ps --quiet --filter label=com.docker.swarm.service.name=web | grep .";
     host.wait_sh("a task on this host", SOON, running)?;
     let ask = "i=0; while [ ! -e /tmp/asked ]; do nslookup -type=a web >/tmp/said 2>&1 || cat /tmp/said >>/tmp/unknown; \

@@ -488,8 +488,18 @@ fn every_flag_has_a_row() {
     );
 }
 
-#[test]
-fn every_flag_does_what_it_says() -> Result<()> {
+shoal_tests::scenarios!(
+    one_node,
+    cluster,
+    [
+        create_flags_take_effect,
+        update_flags_take_effect,
+        a_start_interval_is_done_or_refused_by_the_engine_s_version,
+    ]
+);
+
+/// A cluster with the objects that the rows refer to.
+fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
     host.put("/root/vars", "SIZE=big\n")?;
@@ -500,29 +510,34 @@ fn every_flag_does_what_it_says() -> Result<()> {
     host.sh("printf %s hunter2 | shoal secret create key -")?;
     host.sh("printf %s colour=red | shoal config create conf -")?;
     cluster.ok("network create --attachable back")?;
-
     cluster.ok("service create --name base --no-resolve-image shoal/web:1")?;
+    Ok(cluster)
+}
+
+fn create_flags_take_effect(cluster: &Cluster) -> Result<()> {
     cluster.ok(&format!(
         "service create --name rich {} --no-resolve-image shoal/web:1",
         words(RICH)
     ))?;
-    check(&cluster, "rich", RICH)?;
-    cluster.ok("service rm rich")?;
+    check(cluster, "rich", RICH)?;
+    cluster.ok("service rm rich").map(drop)
+}
 
+fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
     cluster.ok(&format!(
         "service create --name plain {} --no-resolve-image shoal/web:1",
         words(PLAIN)
     ))?;
-    check(&cluster, "plain", PLAIN)?;
+    check(cluster, "plain", PLAIN)?;
     cluster.ok(&format!(
         "service update --no-resolve-image {} plain",
         words(CHANGED)
     ))?;
-    check(&cluster, "plain", CHANGED)?;
-    let before = inspect(&cluster, "plain")?;
+    check(cluster, "plain", CHANGED)?;
+    let before = inspect(cluster, "plain")?;
     let removals: Vec<String> = REMOVED.iter().map(|(flag, value)| word(flag, value)).collect();
     cluster.ok(&format!("service update {} plain", removals.join(" ")))?;
-    let after = inspect(&cluster, "plain")?;
+    let after = inspect(cluster, "plain")?;
     for row in CHANGED {
         if let (flag, _, Kept(pointer, expected)) = row
             && flag.ends_with("-add")
@@ -540,10 +555,8 @@ fn every_flag_does_what_it_says() -> Result<()> {
 }
 
 /// Engines do it from API 1.44 on; an older one refuses the task, with both numbers.
-#[test]
-fn a_start_interval_is_done_or_refused_by_the_engine_s_version() -> Result<()> {
-    let cluster = Cluster::new(1, 1)?;
-    let create = "service create --name slow --health-cmd true --health-start-interval 1s --restart-condition none \
+fn a_start_interval_is_done_or_refused_by_the_engine_s_version(cluster: &Cluster) -> Result<()> {
+    let create = "service create --name slow --health-cmd true --health-start-interval 2s --restart-condition none \
                   --no-resolve-image shoal/web:1";
     let host = cluster.bed.host(1);
     let minor = host.engine_api()?;
@@ -554,14 +567,14 @@ fn a_start_interval_is_done_or_refused_by_the_engine_s_version() -> Result<()> {
             "docker inspect --format '{{{{.Config.Healthcheck.StartInterval}}}}' {}",
             running[0].container
         );
-        assert_eq!(host.sh(&set)?.trim(), "1s");
+        assert_eq!(host.sh(&set)?.trim(), "2s");
     } else {
         let text = out.text();
         assert!(!out.success() && text.contains("needs API 1.44"), "{text}");
     }
-    let kept = inspect(&cluster, "slow")?;
+    let kept = inspect(cluster, "slow")?;
     let pointer = "/Spec/TaskTemplate/ContainerSpec/Healthcheck/StartInterval";
-    assert_eq!(show(kept.pointer(pointer)), "1000000000");
+    assert_eq!(show(kept.pointer(pointer)), "2000000000");
     Ok(())
 }
 

@@ -7,14 +7,32 @@ use shoal_tests::bed::{Bed, Result, image, package};
 use shoal_tests::cluster::Cluster;
 use shoal_tests::guide::{page, run_page};
 
-#[test]
-fn the_blocks_of_the_guide_work_in_their_order() -> Result<()> {
+shoal_tests::scenarios!(
+    pages,
+    installed_by_the_guide,
+    [
+        the_first_stack_page_works,
+        the_networks_page_works,
+        the_day_two_page_works
+    ]
+);
+
+fn installed_by_the_guide() -> Result<Cluster> {
     let bed = Bed::new(3)?;
     image::load(bed.hosts())?;
-    let cluster = Cluster::by_the_guide(bed)?;
-    ["first-stack.md", "networks.md", "day-two.md"]
-        .into_iter()
-        .try_for_each(|name| run_page(&cluster.bed, name))
+    Cluster::by_the_guide(bed)
+}
+
+fn the_first_stack_page_works(cluster: &Cluster) -> Result<()> {
+    run_page(&cluster.bed, "first-stack.md")
+}
+
+fn the_networks_page_works(cluster: &Cluster) -> Result<()> {
+    run_page(&cluster.bed, "networks.md")
+}
+
+fn the_day_two_page_works(cluster: &Cluster) -> Result<()> {
+    run_page(&cluster.bed, "day-two.md")
 }
 
 #[test]

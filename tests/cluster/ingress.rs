@@ -16,24 +16,36 @@ const MOVED_MAX: usize = 2;
 /// Clients that ask all the time.
 const CLIENTS: usize = 3;
 
-/// Asks until `/tmp/stop` is there: a line in `/tmp/answered` for each answer, in `/tmp/failed` for each other end.
+/// Sends ten requests a second, each on a new connection, until `/tmp/stop` exists. Appends each request's curl exit code
+/// to `/tmp/codes`.
 fn client(address: &str) -> String {
     format!(
-        "while [ ! -e /tmp/stop ]; do if curl -sf --max-time 10 http://{address}:8000/ >/dev/null 2>/tmp/words; then \
-         echo ok >>/tmp/answered; else echo \"curl: $?\" >>/tmp/failed; fi; done"
+        "while [ ! -e /tmp/stop ]; do curl -sf --max-time 10 --rate 10/s --header 'Connection: close' --output /dev/null \
+         --write-out '%{{exitcode}}\\n' 'http://{address}:8000/?[1-10]' >>/tmp/codes; done"
     )
 }
 
-#[test]
-fn no_connection_fails_and_datagrams_find_a_task_through_an_update() -> Result<()> {
-    let cluster = Cluster::new(1, 1)?;
+shoal_tests::scenarios!(
+    updates,
+    one_node,
+    [
+        no_connection_fails_through_an_update,
+        datagrams_find_a_task_through_an_update
+    ]
+);
+
+fn one_node() -> Result<Cluster> {
+    Cluster::new(1, 1)
+}
+
+fn no_connection_fails_through_an_update(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     cluster.ok("service create --name web --replicas 2 --no-resolve-image -p 8000:8000 shoal/web:1")?;
     cluster.wait_answer(1, 8000, SOON)?;
     let clients: Vec<_> = (0..CLIENTS)
         .map(|_| host.spawn(&client(host.address())))
         .collect::<Result<_>>()?;
-    let answered = || host.sh("cat /tmp/answered 2>/dev/null | wc -l");
+    let answered = || host.sh("grep -sx 0 /tmp/codes | wc -l");
     let go_on = |what: &str| {
         let before: u64 = answered()?.trim().parse().expect("a number");
         wait_for(&format!("answers {what}"), SOON, || {
@@ -71,15 +83,15 @@ fn no_connection_fails_and_datagrams_find_a_task_through_an_update() -> Result<(
         client.wait().expect("clients end");
     }
     assert_eq!(
-        host.sh("cat /tmp/failed 2>/dev/null || true")?,
+        host.sh("grep -vx 0 /tmp/codes || true")?,
         "",
         "connections failed"
     );
-    datagrams_find_a_task(&cluster)
+    cluster.ok("service rm web").map(drop)
 }
 
 /// One client that asks all the time, through an update and through the end of the task that answers it.
-fn datagrams_find_a_task(cluster: &Cluster) -> Result<()> {
+fn datagrams_find_a_task_through_an_update(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     cluster.ok("service create --name echo --replicas 2 --no-resolve-image -p 9000:9000/udp -p 9001:9000 shoal/traffic:1")?;
     let (traffic, address) = (image::traffic()?, host.address());

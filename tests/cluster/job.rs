@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use shoal_tests::bed::{Result, wait_for};
-use shoal_tests::cluster::{Cluster, Running};
+use shoal_tests::cluster::Cluster;
 
 /// Six hosts share one machine, and an update goes task by task: several times what it takes where nothing else runs.
 const SOON: Duration = Duration::from_secs(180);
@@ -29,7 +29,7 @@ services:
     secrets: [db_password]
     volumes: ["data:/data"]
     networks: [back]
-    healthcheck: { test: ["CMD", "test", "-s", "/run/secrets/db_password"], interval: 1s, timeout: 20s, retries: 3 }
+    healthcheck: { test: ["CMD", "test", "-s", "/run/secrets/db_password"], interval: 5s, timeout: 20s, retries: 3 }
     deploy:
       replicas: 1
       update_config: { order: stop-first }
@@ -68,19 +68,33 @@ fn versions(cluster: &Cluster, image: &str, count: usize) -> Result<()> {
     })
 }
 
-#[test]
-fn the_job_runs_through_its_days() -> Result<()> {
+shoal_tests::scenarios!(
+    six_nodes,
+    cluster_with_the_stack,
+    [
+        it_is_deployed_as_written,
+        it_explains_itself,
+        it_is_updated_while_the_leader_dies,
+        a_bad_image_is_rolled_back_by_itself,
+        a_worker_is_lost_and_comes_back,
+        a_drained_worker_gets_its_share_back_with_a_rebalance,
+        a_job_runs_once_on_every_worker,
+        it_is_removed,
+    ]
+);
+
+fn cluster_with_the_stack() -> Result<Cluster> {
     let cluster = Cluster::new(6, 3)?;
-    let db = it_is_deployed_as_written(&cluster)?;
-    it_explains_itself(&cluster)?;
-    it_is_updated_while_the_leader_dies(&cluster, &db)?;
-    a_bad_image_is_rolled_back_by_itself(&cluster)?;
-    cluster.ok("service scale job_web=6")?;
-    versions(&cluster, "shoal/web:2", 6)?;
-    a_worker_is_lost_and_comes_back(&cluster)?;
-    a_worker_is_drained(&cluster)?;
-    it_gets_its_share_again_when_asked(&cluster)?;
-    a_job_runs_once_on_every_worker(&cluster)?;
+    let first = cluster.bed.host(1);
+    first.put("/root/job/stack.yaml", STACK)?;
+    first.put("/root/job/db_password.txt", "correct-horse-battery")?;
+    first.put("/root/job/nginx.conf", "events {}\n")?;
+    first.exec_within(SOON, &deploy(1))?.ok()?;
+    cluster.ok("exec job_db touch /data/kept")?;
+    Ok(cluster)
+}
+
+fn it_is_removed(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm job")?;
     for service in ["job_web", "job_db", "job_nginx"] {
         cluster.wait_running(service, 0, SOON)?;
@@ -88,12 +102,13 @@ fn the_job_runs_through_its_days() -> Result<()> {
     Ok(())
 }
 
-fn it_is_deployed_as_written(cluster: &Cluster) -> Result<Running> {
-    let first = cluster.bed.host(1);
-    first.put("/root/job/stack.yaml", STACK)?;
-    first.put("/root/job/db_password.txt", "correct-horse-battery")?;
-    first.put("/root/job/nginx.conf", "events {}\n")?;
-    first.exec_within(SOON, &deploy(1))?.ok()?;
+/// Scales `web` to two tasks for each worker, and returns their image.
+fn scale_to_six(cluster: &Cluster) -> Result<String> {
+    cluster.ok("service scale job_web=6")?;
+    Ok(cluster.wait_running("job_web", 6, SOON)?.remove(0).image)
+}
+
+fn it_is_deployed_as_written(cluster: &Cluster) -> Result<()> {
     let web = cluster.wait_running("job_web", 3, SOON)?;
     assert_eq!(
         web.iter().map(|one| one.host).collect::<Vec<_>>(),
@@ -108,10 +123,9 @@ fn it_is_deployed_as_written(cluster: &Cluster) -> Result<Running> {
             .sh(&format!("docker exec {} {command}", db.container))
     };
     assert_eq!(inside("cat /run/secrets/db_password")?, "correct-horse-battery");
-    inside("touch /data/kept")?;
     cluster.wait_running("job_nginx", 6, SOON)?;
     assert!(cluster.wait_answer(5, 8000, SOON)?.contains("version 1"));
-    Ok(db)
+    Ok(())
 }
 
 /// Where it comes from, what the loss of a node would do, and why something has no place.
@@ -140,7 +154,8 @@ fn it_explains_itself(cluster: &Cluster) -> Result<()> {
 }
 
 /// To the second image, in batches; the leader dies in the middle and the update goes on.
-fn it_is_updated_while_the_leader_dies(cluster: &Cluster, db: &Running) -> Result<()> {
+fn it_is_updated_while_the_leader_dies(cluster: &Cluster) -> Result<()> {
+    let db = cluster.wait_running("job_db", 1, SOON)?;
     cluster
         .bed
         .host(1)
@@ -162,19 +177,21 @@ fn it_is_updated_while_the_leader_dies(cluster: &Cluster, db: &Running) -> Resul
         }
     })?;
     let after = cluster.wait_running("job_db", 1, SOON)?;
-    assert_eq!(&after[0], db, "db did not change and was replaced");
+    assert_eq!(after, db, "db did not change and was replaced");
     Ok(())
 }
 
-/// The third image fails its health check: back to the second, exit code 3.
+/// The third image fails its health check: back to the previous one, exit code 3.
 fn a_bad_image_is_rolled_back_by_itself(cluster: &Cluster) -> Result<()> {
+    let previous = cluster.wait_running("job_web", 3, SOON)?.remove(0).image;
     let out = cluster.bed.host(1).exec_within(SOON, &deploy(3))?;
     assert_eq!(out.code, Some(3), "{}", out.text());
-    versions(cluster, "shoal/web:2", 3)
+    versions(cluster, &previous, 3)
 }
 
 /// `web` is replaced on the others; `db` waits for its volume and finds it again.
 fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
+    let image = scale_to_six(cluster)?;
     cluster.bed.host(4).unplug()?;
     wait_for("web to be replaced on two workers", SOON, || {
         let running = cluster.running("job_web").map_err(|e| e.to_string())?;
@@ -191,7 +208,7 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     );
     cluster.bed.host(4).plug()?;
     cluster.wait_ready(6)?;
-    versions(cluster, "shoal/web:2", 6)?;
+    versions(cluster, &image, 6)?;
     // What ran while the node was away is ended: a container that is listed may be gone a moment later.
     wait_for("db to find its volume again", SOON, || {
         let back = cluster.running("job_db").map_err(|e| e.to_string())?;
@@ -204,7 +221,7 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     })
 }
 
-fn a_worker_is_drained(cluster: &Cluster) -> Result<()> {
+fn drain_h5(cluster: &Cluster) -> Result<()> {
     cluster.ok("node update --wait --availability drain h5")?;
     // The command ends when the host is free of tasks, not before.
     let left = "docker ps -q --filter label=io.shoal.cluster | wc -l";
@@ -224,7 +241,9 @@ fn a_worker_is_drained(cluster: &Cluster) -> Result<()> {
     })
 }
 
-fn it_gets_its_share_again_when_asked(cluster: &Cluster) -> Result<()> {
+fn a_drained_worker_gets_its_share_back_with_a_rebalance(cluster: &Cluster) -> Result<()> {
+    scale_to_six(cluster)?;
+    drain_h5(cluster)?;
     cluster.ok("node update --availability active h5")?;
     let on_h5 = || {
         cluster

@@ -330,7 +330,7 @@ fn canary(cluster: &Cluster) -> Result<()> {
 fn client(host: &Host) -> Result<std::process::Child> {
     host.spawn(&format!(
         "rm -f /tmp/colours /tmp/stop; while [ ! -e /tmp/stop ]; do \
-         curl -sSf --max-time 10 http://{}:8200/ >>/tmp/colours 2>&1 || echo failed >>/tmp/colours; done",
+         curl -sSf --max-time 10 http://{}:8200/ >>/tmp/colours 2>&1 || echo failed >>/tmp/colours; sleep 0.1; done",
         host.address()
     ))
 }

@@ -1,6 +1,6 @@
 //! Three managers: what was acknowledged is never lost, and what runs is never restarted for a manager's sake.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
@@ -119,11 +119,13 @@ fn a_node_whose_cores_and_disk_its_tasks_burn_is_not_declared_down() -> Result<(
         "service create --name burn --no-resolve-image --constraint node.hostname==h3 \
          --mount type=volume,source=burnt,target=/data shoal/idle:1 sh -c '{burn}'"
     ))?;
-    let end = Instant::now() + Duration::from_secs(seconds);
-    while Instant::now() < end {
-        // A node that was down in between two looks came into its state later.
-        assert_eq!(node_states(&cluster)?, states);
-    }
+    cluster
+        .bed
+        .host(1)
+        .exec_within(Duration::from_secs(seconds) + SOON, &format!("sleep {seconds}"))?
+        .ok()?;
+    // A node that was down in the meantime has a later `Since`.
+    assert_eq!(node_states(&cluster)?, states);
     assert_eq!(cluster.leader()?, leader, "the leader changed");
     assert_eq!(
         cluster.wait_running("web", 3, SOON)?,
@@ -153,10 +155,8 @@ fn a_shorter_heartbeat_holds_at_once_and_no_node_is_taken_for_lost() -> Result<(
             .contains("\"HeartbeatPeriod\": 300000000")
     );
     // Longer than the period before: every node was told since.
-    let told = Instant::now() + Duration::from_secs(3);
-    while Instant::now() < told {
-        assert_eq!(node_states(&cluster)?, states);
-    }
+    cluster.bed.host(1).sh("sleep 3")?;
+    assert_eq!(node_states(&cluster)?, states);
     cluster.bed.host(3).power_off()?;
     wait_for("the node to be down by the new rule", SOON, || {
         let shown = cluster.ok("node inspect h3").map_err(|e| e.to_string())?;

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
-use crate::bed::Result;
+use crate::bed::{Result, capacity};
 
 /// Declares the module `$group` with one test for each scenario, a `fn(&Cluster) -> Result<()>`. `$setup` creates their cluster.
 /// `$group: Fixture` shares another type than `Cluster`.
@@ -102,6 +102,7 @@ impl<F> Group<F> {
                 return Ok(cluster);
             }
             drop(state);
+            capacity::mark_shared();
             let cluster = (self.setup)()?;
             // An earlier scenario may have started meanwhile, and then goes first.
             let mut state = self.lock();

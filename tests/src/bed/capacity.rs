@@ -1,8 +1,8 @@
 //! Limits how many test hosts run at once.
 //!
-//! All cluster tests start together, and each waits here until the machine has capacity for its bed. The largest waiting
-//! bed goes first, so the long multi-host tests start early and the small ones fill the end of the run. Tests that
-//! generate load run one after another in a lane of their own, which takes a fixed share while any of them remains.
+//! All cluster tests start together, and each waits here until the machine has capacity for its bed. Beds that several
+//! scenarios share go first, then the largest, so that long tests start early and short ones fill the end of the run. Tests
+//! that generate load run one after another in a lane of their own, which takes a fixed share while any of them remains.
 
 use std::cell::Cell;
 use std::io::Write as _;
@@ -11,7 +11,7 @@ use std::sync::{Condvar, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Hosts mostly wait, so one core carries several. `SHOAL_BED_HOSTS` overrides the resulting limit.
-const HOSTS_PER_CORE: usize = 5;
+const HOSTS_PER_CORE: usize = 6;
 /// The capacity that the lane for load tests takes, in hosts.
 const LOAD_LANE: usize = 4;
 /// How long the first beds wait for the other tests to join the queue.
@@ -26,13 +26,26 @@ static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 thread_local! {
     static HELD: Cell<usize> = const { Cell::new(0) };
+    static SHARED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What a bed needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Gives the beds that this thread creates the priority of a shared bed.
+pub(crate) fn mark_shared() {
+    SHARED.set(true);
+}
+
+/// What a bed needs. Among beds outside the load lane, the greatest demand goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Demand {
-    Hosts(usize),
     LoadLane,
+    Hosts { shared: bool, count: usize },
+}
+
+impl Demand {
+    pub(super) fn hosts(count: usize) -> Self {
+        let shared = SHARED.get();
+        Self::Hosts { shared, count }
+    }
 }
 
 struct Queue {
@@ -43,10 +56,10 @@ struct Queue {
 impl Queue {
     fn admits(&self, demand: Demand, limit: usize) -> bool {
         let hosts = |demand: &Demand| match demand {
-            Demand::Hosts(count) => *count,
+            Demand::Hosts { count, .. } => *count,
             Demand::LoadLane => 0,
         };
-        let Demand::Hosts(count) = demand else {
+        let Demand::Hosts { count, .. } = demand else {
             return !self.running.contains(&Demand::LoadLane);
         };
         let lane_is_needed = self
@@ -56,7 +69,7 @@ impl Queue {
             .any(|other| *other == Demand::LoadLane);
         let used = self.running.iter().map(hosts).sum::<usize>() + if lane_is_needed { LOAD_LANE } else { 0 };
         let fits = used + count <= limit || self.running.is_empty();
-        fits && self.waiting.iter().all(|other| hosts(other) <= count)
+        fits && self.waiting.iter().all(|other| *other <= demand)
     }
 }
 

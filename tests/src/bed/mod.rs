@@ -2,7 +2,7 @@
 //! address on a switch. Beds run side by side and need root. Dropping a [`Bed`] removes it, and a bed whose owner died is
 //! removed when the next one is created. Only [`package`] knows about Shoal.
 
-mod capacity;
+pub(crate) mod capacity;
 mod cgroup;
 mod host;
 pub mod image;
@@ -110,7 +110,7 @@ impl Bed {
         let permit = Permit::acquire(if options.generates_load {
             Demand::LoadLane
         } else {
-            Demand::Hosts(count)
+            Demand::hosts(count)
         });
         let serial = MADE.fetch_add(1, Ordering::Relaxed);
         let mut bed = Self::make(
