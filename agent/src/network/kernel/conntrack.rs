@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
 
-use super::raw::{HEADERS, attribute, messages, write};
+use super::raw::{HEADERS, RawMessage, attribute, messages, write};
 use super::{Ended, Led};
 use crate::network::ours::upgraded_mark;
 use crate::network::side::{Block, Family};
@@ -141,7 +141,7 @@ fn each(to: &BTreeSet<IpAddr>, mut see: impl FnMut(&Tracked) -> io::Result<()>) 
 fn list(socket: &Socket, mut see: impl FnMut(&Tracked) -> io::Result<()>) -> io::Result<()> {
     loop {
         let (bytes, _) = socket.recv_from_full()?;
-        for (kind, body) in messages(&bytes) {
+        for RawMessage { kind, body, .. } in messages(&bytes) {
             match kind {
                 DONE => return Ok(()),
                 ERROR => return Err(refusal(body)),

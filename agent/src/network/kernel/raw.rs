@@ -11,14 +11,28 @@ fn aligned(length: usize) -> usize {
     length.div_ceil(4) * 4
 }
 
-/// Kind and body of each message; the body begins with the header of nfnetlink where there is one.
-pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+/// One netlink message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct RawMessage<'a> {
+    pub(super) kind: u16,
+    /// In a notification, the port id of the socket whose request caused it.
+    pub(super) port: u32,
+    /// Starts with the nfnetlink header, if the message has one.
+    pub(super) body: &'a [u8],
+}
+
+/// Splits a datagram into its messages.
+pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = RawMessage<'_>> {
     std::iter::from_fn(move || {
         let length = bytes.get(..4)?.try_into().ok().map(u32::from_ne_bytes)? as usize;
         let message = bytes.get(..length)?;
         let body = message.get(NETLINK_HEADER..)?;
         bytes = bytes.get(aligned(length)..).unwrap_or_default();
-        Some((u16::from_ne_bytes([message[4], message[5]]), body))
+        Some(RawMessage {
+            kind: u16::from_ne_bytes([message[4], message[5]]),
+            port: u32::from_ne_bytes([message[12], message[13], message[14], message[15]]),
+            body,
+        })
     })
 }
 
@@ -46,7 +60,7 @@ pub(super) fn write(bytes: &mut Vec<u8>, kind: u16, value: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use super::{attribute, messages, write};
+    use super::{RawMessage, attribute, messages, write};
 
     #[test]
     fn messages_and_attributes_are_cut_at_their_ends() {
@@ -66,10 +80,12 @@ mod tests {
         let mut one = vec![20, 0, 0, 0, 9, 0];
         one.resize(20, 5);
         let two = [one.clone(), one].concat();
-        assert_eq!(
-            messages(&two).collect::<Vec<_>>(),
-            [(9, &[5; 4][..]), (9, &[5; 4][..])]
-        );
+        let expected = RawMessage {
+            kind: 9,
+            port: 0x0505_0505,
+            body: &[5; 4],
+        };
+        assert_eq!(messages(&two).collect::<Vec<_>>(), [expected; 2]);
         assert_eq!(messages(&two[..30]).count(), 1);
     }
 

@@ -8,7 +8,7 @@ use rtnetlink::sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSoc
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::JoinHandle;
 
-use super::raw::{attribute, messages};
+use super::raw::{RawMessage, attribute, messages};
 use super::{KernelError, Sight};
 use crate::network::ours::TABLE;
 
@@ -20,8 +20,6 @@ const SUBSYSTEM: u16 = 10;
 const NEW_GENERATION: u16 = 15;
 /// The attribute that names the table, in all kinds of messages that are about one.
 const OF_TABLE: u16 = 1;
-/// Process that made a transaction (`NFTA_GEN_PROC_PID`).
-const OF_PROCESS: u16 = 2;
 /// `NFPROTO_IPV4` and `NFPROTO_IPV6`.
 const FAMILIES: [u8; 2] = [2, 10];
 /// Our own runs of `nft` that are remembered.
@@ -74,18 +72,50 @@ pub(super) fn start(own: OwnRuns, sights: UnboundedSender<Sight>) -> Result<Join
 /// Whether a transaction that touched our table, and that somebody else made, ends in these messages.
 fn stranger(bytes: &[u8], own: &OwnRuns, touched: &mut bool) -> bool {
     let mut by_stranger = false;
-    for (kind, body) in messages(bytes) {
+    for RawMessage { kind, port, body } in messages(bytes) {
         let (Some(family), Some(attributes)) = (body.first(), body.get(4..)) else {
             continue;
         };
         if kind == SUBSYSTEM << 8 | NEW_GENERATION {
-            let process = attribute(attributes, OF_PROCESS).and_then(|value| value.try_into().ok());
-            let ours = process.is_some_and(|value| own.has(u32::from_be_bytes(value)));
-            by_stranger |= std::mem::take(touched) && !ours;
+            // The port id of nft's socket is its process id as the agent sees it. `NFTA_GEN_PROC_PID` is the id in the initial
+            // PID namespace, which differs on a host that is itself a container.
+            by_stranger |= std::mem::take(touched) && !own.has(port);
         } else if kind >> 8 == SUBSYSTEM && FAMILIES.contains(family) {
             let table = attribute(attributes, OF_TABLE);
             *touched |= table.is_some_and(|name| name.strip_suffix(&[0]) == Some(TABLE.as_bytes()));
         }
     }
     by_stranger
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::raw::{HEADERS, write};
+    use super::{NEW_GENERATION, OF_TABLE, OwnRuns, SUBSYSTEM, TABLE, stranger};
+
+    fn message(kind: u16, port: u32, attribute: u16, value: &[u8]) -> Vec<u8> {
+        let mut bytes = vec![0; HEADERS];
+        write(&mut bytes, attribute, value);
+        let length = u32::try_from(bytes.len()).unwrap();
+        bytes[..4].copy_from_slice(&length.to_ne_bytes());
+        bytes[4..6].copy_from_slice(&(SUBSYSTEM << 8 | kind).to_ne_bytes());
+        bytes[12..16].copy_from_slice(&port.to_ne_bytes());
+        bytes[16] = 2;
+        bytes
+    }
+
+    #[test]
+    fn own_transactions_are_recognised_inside_a_pid_namespace() {
+        const NEW_RULE: u16 = 6;
+        const PROCESS_ID: u16 = 2;
+        let own = OwnRuns::default();
+        own.add(41);
+        let is_foreign = |port| {
+            let rule = message(NEW_RULE, port, OF_TABLE, format!("{TABLE}\0").as_bytes());
+            let end = message(NEW_GENERATION, port, PROCESS_ID, &30_041_u32.to_be_bytes());
+            stranger(&[rule, end].concat(), &own, &mut false)
+        };
+        assert!(!is_foreign(41));
+        assert!(is_foreign(42));
+    }
 }
