@@ -2,6 +2,7 @@
 
 pub mod agent;
 pub mod assignments;
+mod atomic_file;
 pub mod clock;
 pub mod config;
 pub mod daemon;

@@ -2,15 +2,15 @@
 //! no credential, is ever in it.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
 
 use crate::assignments::Assignments;
+use crate::atomic_file;
 use crate::task::Record;
 
 /// Format this program writes, and the newest it reads.
@@ -130,22 +130,7 @@ impl Store {
             saved,
         })
         .expect("plain records are msgpack");
-        self.write(&bytes).map_err(|error| self.failed(error))
-    }
-
-    fn write(&self, bytes: &[u8]) -> io::Result<()> {
-        let temporary = self.path.with_added_extension("tmp");
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, &self.path)?;
-        let folder = self.path.parent().unwrap_or(Path::new("."));
-        File::open(folder)?.sync_all()
+        atomic_file::replace(&self.path, &bytes).map_err(|error| self.failed(error))
     }
 
     /// Removes it: the node was removed or left.

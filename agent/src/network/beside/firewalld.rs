@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::door::{self, DoorError};
 use super::keep::State;
 use super::openings::Openings;
+use crate::atomic_file;
 use crate::network::dns;
 use crate::network::side::Family;
 
@@ -150,11 +151,8 @@ fn write_files(dir: &Path, tunnel_port: u16) -> Result<bool, FirewalldError> {
             continue;
         }
         // A truncated file would make firewalld fail at its next start.
-        let temporary = path.with_extension("tmp");
-        let written = fs::write(&temporary, document)
-            .and_then(|()| fs::File::open(&temporary)?.sync_all())
-            .and_then(|()| fs::rename(&temporary, &path));
-        written.map_err(|source| FirewalldError::File { path, source })?;
+        atomic_file::replace(&path, document.as_bytes())
+            .map_err(|source| FirewalldError::File { path, source })?;
         changed = true;
     }
     Ok(changed)

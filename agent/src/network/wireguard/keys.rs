@@ -2,15 +2,16 @@
 //! in force, and the next until the cluster knows it.
 
 use std::fmt;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use gotatun::x25519::{PublicKey, StaticSecret};
 use shoal_proto::time::Timestamp;
 use shoal_proto::tunnel_key::TunnelKey;
 use zeroize::Zeroize as _;
+
+use crate::atomic_file;
 
 /// Beginning of the file; another number is another format.
 const HEAD: &str = "shoal tunnel keys 1";
@@ -181,24 +182,13 @@ impl Keyring {
             let key = data_encoding::BASE64.encode(key.secret_bytes());
             text += &format!("{key} {}\n", made.as_ms());
         }
-        let written = write_all(&self.path, text.as_bytes());
+        let written = atomic_file::replace(&self.path, text.as_bytes());
         text.zeroize();
         written.map_err(|source| KeyError::Io {
             path: self.path.clone(),
             source,
         })
     }
-}
-
-fn write_all(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = path.with_added_extension("new");
-    let mut options = OpenOptions::new();
-    let options = options.write(true).create(true).truncate(true).mode(0o600);
-    let mut file = options.open(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
 }
 
 fn parse(text: &str) -> Option<Vec<(PrivateKey, Timestamp)>> {
