@@ -202,8 +202,14 @@ pub(crate) fn ask(from: &Space, at: &str) -> Result<String, String> {
 #[track_caller]
 pub(crate) fn answers(from: &Space, at: &str) -> (BTreeSet<String>, BTreeSet<String>) {
     let (mut who, mut saw) = (BTreeSet::new(), BTreeSet::new());
-    for _ in 0..24 {
-        let answer = ask(from, at).unwrap_or_else(|cried| panic!("{at}: {cried}"));
+    // The server closes each connection, so one curl process makes 24 of them.
+    let url = format!("http://{at}/cgi-bin/who");
+    let responses = from.run(&format!(
+        "curl -gsS -m 2 --fail-early {}",
+        [url.as_str(); 24].join(" ")
+    ));
+    assert_eq!(responses.lines().count(), 24, "{at}: {responses}");
+    for answer in responses.lines() {
         let (task, caller) = answer.trim().split_once(' ').expect("two words");
         who.insert(task.to_owned());
         saw.insert(caller.to_owned());

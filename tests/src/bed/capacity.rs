@@ -11,7 +11,7 @@ use std::sync::{Condvar, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Hosts mostly wait, so one core carries several. `SHOAL_BED_HOSTS` overrides the resulting limit.
-const HOSTS_PER_CORE: usize = 6;
+const HOSTS_PER_CORE: usize = 5;
 /// The capacity that the lane for load tests takes, in hosts.
 const LOAD_LANE: usize = 4;
 /// How long the first beds wait for the other tests to join the queue.
