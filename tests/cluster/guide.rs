@@ -9,18 +9,13 @@ use shoal_tests::guide::{page, run_page};
 
 shoal_tests::scenarios!(
     pages,
-    installed_by_the_guide,
-    [
-        the_first_stack_page_works,
-        the_networks_page_works,
-        the_day_two_page_works
-    ]
+    cluster,
+    [the_first_stack_page_works, the_networks_page_works]
 );
 
-fn installed_by_the_guide() -> Result<Cluster> {
-    let bed = Bed::new(3)?;
-    image::load(bed.hosts())?;
-    Cluster::by_the_guide(bed)
+/// One manager is enough for these long pages, and each idle manager costs CPU time.
+fn cluster() -> Result<Cluster> {
+    Cluster::new(3, 1)
 }
 
 fn the_first_stack_page_works(cluster: &Cluster) -> Result<()> {
@@ -31,7 +26,11 @@ fn the_networks_page_works(cluster: &Cluster) -> Result<()> {
     run_page(&cluster.bed, "networks.md")
 }
 
-fn the_day_two_page_works(cluster: &Cluster) -> Result<()> {
+#[test]
+fn the_install_and_day_two_pages_work() -> Result<()> {
+    let bed = Bed::new(3)?;
+    image::load(bed.hosts())?;
+    let cluster = Cluster::by_the_guide(bed)?;
     run_page(&cluster.bed, "day-two.md")
 }
 

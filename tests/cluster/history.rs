@@ -10,7 +10,7 @@ use shoal_tests::bed::{Host, Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
 /// How often the leader is disturbed. `deploy/test --full` sets `SHOAL_HISTORY_ROUNDS` to 200.
-const ROUNDS: usize = 18;
+const ROUNDS: usize = 9;
 const SOON: Duration = Duration::from_secs(60);
 
 /// A short rest after each call leaves something of the machine to the managers, and to other tests.

@@ -6,7 +6,7 @@ use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
-/// How long a node is burnt, where `SHOAL_BURN_S` says nothing else, seconds.
+/// Seconds for which a node is overloaded, unless `SHOAL_BURN_S` is set.
 const BURN_S: u64 = 30;
 
 #[test]

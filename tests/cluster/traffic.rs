@@ -168,31 +168,45 @@ fn a_node_that_hangs_is_waited_for_until_the_time_out_and_named() -> Result<()> 
     Ok(())
 }
 
-#[test]
-fn requests_fail_without_the_drain() -> Result<()> {
+shoal_tests::scenarios!(
+    slow_responses,
+    cluster_with_a_client,
+    [requests_succeed_with_the_drain, requests_fail_without_the_drain]
+);
+
+fn cluster_with_a_client() -> Result<Cluster> {
     let cluster = Cluster::new(1, 1)?;
     cluster.ok("network create front")?;
     cluster.ok("service create --name inside --network front --no-resolve-image shoal/traffic:1")?;
-    cluster.ok(&format!(
-        "service create --name second --network front --replicas 2 --drain 8s --stop-signal KILL {STEADY} \
-         {HEALTH} shoal/traffic:1 traffic serve --tcp 9000 --delay 3000"
-    ))?;
-    // An answer takes longer than an Engine that has much to do takes to kill. The rate spreads the requests over
-    // that time, so some have just begun whenever a task leaves traffic.
-    let load = "--clients 40 --rate 10 --wait 12000 --keep 1";
-    let (host, at) = (cluster.bed.host(1), "second:9000");
-    let clients = Clients::start(host, Within::Container, at, load, "drained")?;
-    update(&cluster, ["second"].into_iter(), 0)?;
-    let counted = clients.end(&cluster)?;
-    let told = format!("{}\n{}", counted.told, looked_up(&cluster));
-    assert_eq!(counted.failed, 0, "of {}: {told}", counted.asked);
+    Ok(cluster)
+}
 
-    cluster.ok("service update --drain 0s second")?;
-    let clients = Clients::start(host, Within::Container, at, load, "not-drained")?;
-    update(&cluster, ["second"].into_iter(), 1)?;
-    let counted = clients.end(&cluster)?;
+fn requests_succeed_with_the_drain(cluster: &Cluster) -> Result<()> {
+    let counted = update_slow_service(cluster, "drained", "8s")?;
+    let told = format!("{}\n{}", counted.told, looked_up(cluster));
+    assert_eq!(counted.failed, 0, "of {}: {told}", counted.asked);
+    cluster.ok("service rm drained").map(drop)
+}
+
+fn requests_fail_without_the_drain(cluster: &Cluster) -> Result<()> {
+    let counted = update_slow_service(cluster, "undrained", "0s")?;
     assert!(counted.failed > 0, "of {} none failed", counted.asked);
     Ok(())
+}
+
+/// Creates a service whose responses take 3 s, and updates it under load.
+fn update_slow_service(cluster: &Cluster, name: &str, drain: &str) -> Result<Counted> {
+    cluster.ok(&format!(
+        "service create --name {name} --network front --replicas 2 --drain {drain} --stop-signal KILL {STEADY} \
+         {HEALTH} shoal/traffic:1 traffic serve --tcp 9000 --delay 3000"
+    ))?;
+    // A response takes longer than a busy Engine takes to kill. The rate spreads the requests over that time, so some have
+    // just begun whenever a task leaves traffic.
+    let load = "--clients 40 --rate 10 --wait 12000 --keep 1";
+    let address = format!("{name}:9000");
+    let clients = Clients::start(cluster.bed.host(1), Within::Container, &address, load, name)?;
+    update(cluster, [name].into_iter(), 0)?;
+    clients.end(cluster)
 }
 
 /// Updates services at the same time, to the one or the other image.
