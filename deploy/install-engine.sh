@@ -69,7 +69,8 @@ start_engine() {
 
 reload_engine() {
   if systemd && systemctl is-active --quiet docker; then
-    systemctl reload docker
+    # `systemctl reload` runs /bin/kill, which a minimal Debian lacks.
+    kill -HUP "$(systemctl show --property MainPID --value docker)"
   else
     kill -HUP "$(cat /var/run/docker.pid)"
   fi

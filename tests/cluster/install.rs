@@ -143,6 +143,7 @@ fn the_quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
     let bed = Bed::of(&[Engine::Absent])?;
     let host = bed.host(1);
     package::unpack(host)?;
+    host.sh("dpkg --purge procps")?;
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     shoal_tests::bed::must(
         "cp",
