@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use shoal_tests::bed::{Bed, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
+use shoal_tests::guide::page;
 
 const SOON: Duration = Duration::from_secs(60);
 const HOSTS: [usize; 3] = [1, 2, 3];
@@ -125,6 +126,7 @@ shoal_tests::scenarios!(
         every_task_is_reached,
         networks_are_apart,
         the_mesh_answers_over_ipv6,
+        the_guides_table_restricts_a_port_in_both_families,
         lone_tasks_answer_over_ipv6,
         ports_of_one_kind_answer_in_it_alone,
     ]
@@ -137,6 +139,40 @@ fn cluster() -> Result<Cluster> {
     cluster.bed.host(1).put("/root/dual.yaml", STACK)?;
     cluster.ok("stack deploy --resolve-image never -c /root/dual.yaml dual")?;
     Ok(cluster)
+}
+
+fn the_guides_table_restricts_a_port_in_both_families(cluster: &Cluster) -> Result<()> {
+    let (entry, allowed, other) = (
+        cluster.bed.host(1),
+        cluster.bed.host(OUTSIDE),
+        cluster.bed.host(2),
+    );
+    let guide = page("networks.md");
+    let mut blocks = guide
+        .split("```")
+        .filter_map(|block| block.strip_prefix("text\n"));
+    let table = blocks
+        .find(|block| block.starts_with("table inet restrict"))
+        .expect("the guide's table");
+    let table = table
+        .replace("8100", "9000")
+        .replace("192.0.2.2", allowed.address())
+        .replace("2001:db8::2", allowed.ipv6_address());
+    entry.put("/root/restrict.nft", table)?;
+    entry.sh("nft -f /root/restrict.nft")?;
+    let traffic = image::traffic()?;
+    for target in [
+        format!("{}:9000", entry.address()),
+        format!("[{}]:9000 --ipv6 yes", entry.ipv6_address()),
+    ] {
+        let request = format!(
+            "{} ask --tcp {target} --wait 1500 | grep ' version '",
+            traffic.display()
+        );
+        allowed.wait_sh("a response to the allowed client", SOON, &request)?;
+        assert!(!other.exec(&request)?.success(), "{target} is open to everybody");
+    }
+    entry.sh("nft delete table inet restrict").map(drop)
 }
 
 fn lookup(
