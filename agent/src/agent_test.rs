@@ -180,17 +180,22 @@ async fn a_silent_engine_is_reported_and_ends_nothing() {
     );
 }
 
+/// A file for the user who runs the test, because only root can give a file to another user.
+fn own_file() -> FileTarget {
+    FileTarget {
+        path: String::new(),
+        uid: rustix::process::getuid().as_raw().to_string(),
+        gid: rustix::process::getgid().as_raw().to_string(),
+        mode: 0o400,
+    }
+}
+
 #[tokio::test]
 async fn a_secret_is_there_while_its_task_is_and_gone_after() {
     let mut node = Node::new();
     let (version, bytes) = secret();
     let mut task = assigned(1, DesiredState::Running);
-    let file = FileTarget {
-        path: String::new(),
-        uid: String::new(),
-        gid: String::new(),
-        mode: 0o400,
-    };
+    let file = own_file();
     let used = SecretUse {
         name: "key".to_owned(),
         secret: None,
@@ -216,12 +221,7 @@ async fn a_secret_that_is_a_wrong_template_ends_the_task_with_the_place() {
     let mut node = Node::new();
     let (version, bytes) = secret();
     let mut task = assigned(1, DesiredState::Running);
-    let file = FileTarget {
-        path: String::new(),
-        uid: String::new(),
-        gid: String::new(),
-        mode: 0o400,
-    };
+    let file = own_file();
     let used = SecretUse {
         name: "key".to_owned(),
         secret: None,
@@ -240,12 +240,7 @@ async fn a_secret_that_is_a_wrong_template_ends_the_task_with_the_place() {
 async fn content_that_cannot_be_had_is_waited_for() {
     let mut node = Node::new();
     let mut task = assigned(1, DesiredState::Running);
-    let file = FileTarget {
-        path: String::new(),
-        uid: String::new(),
-        gid: String::new(),
-        mode: 0o400,
-    };
+    let file = own_file();
     let version = VersionId::new(at(6), 6);
     let used = SecretUse {
         name: "key".to_owned(),

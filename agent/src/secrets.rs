@@ -244,8 +244,8 @@ mod tests {
         let files = SecretFiles::new(dir.path().join("secrets"), dir.path().join("configs"));
         let target = FileTarget {
             path: "x".into(),
-            uid: String::new(),
-            gid: "0".into(),
+            uid: rustix::process::getuid().as_raw().to_string(),
+            gid: rustix::process::getgid().as_raw().to_string(),
             mode: 0o440,
         };
         let new = |kind| NewFile {

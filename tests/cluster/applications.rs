@@ -40,11 +40,11 @@ fn cluster_with_a_row() -> Result<Cluster> {
 }
 
 fn the_row_survives_a_rolling_update(cluster: &Cluster) -> Result<()> {
-    let database = cluster.running("notes_db")?;
+    let database = cluster.running("notes_db");
     deploy(cluster, 2)?;
     serves_everywhere(cluster, 2, NOTE)?;
     assert_eq!(
-        cluster.running("notes_db")?,
+        cluster.running("notes_db"),
         database,
         "the update restarted PostgreSQL"
     );
@@ -64,7 +64,7 @@ fn the_row_survives_a_reboot(cluster: &Cluster) -> Result<()> {
     serves_everywhere(cluster, version, NOTE)?;
     let log = host.sh(&format!(
         "docker logs {} 2>&1",
-        cluster.running("notes_db")?[0].container
+        cluster.running("notes_db")[0].container
     ))?;
     assert!(
         log.contains("database system was shut down at"),

@@ -481,7 +481,7 @@ fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere(cluster: &Clust
     assert_eq!(cluster.shoal("service scale -d lone=1")?.stderr, "");
     // A removal has ended when the containers have.
     cluster.ok("stack rm many")?;
-    assert!(cluster.running("many_svc1")?.is_empty());
+    assert!(cluster.running("many_svc1").is_empty());
     Ok(())
 }
 
@@ -608,7 +608,7 @@ fn an_interrupted_update_goes_on(cluster: &Cluster) -> Result<()> {
         &says,
     )?;
     wait_for("the update to go on without its caller", SOON, || {
-        let running = cluster.running("web").map_err(|e| e.to_string())?;
+        let running = cluster.running("web");
         let new = running.iter().filter(|one| one.image.contains("web:2")).count();
         if new == 3 {
             Ok(())
@@ -960,7 +960,7 @@ fn services_wait_for_each_other(cluster: &Cluster) -> Result<()> {
     };
     assert!(when("db", "StartedAt")? < when("migrate", "StartedAt")?);
     assert!(when("migrate", "FinishedAt")? < when("web", "StartedAt")?);
-    let web = cluster.running("shop_web")?;
+    let web = cluster.running("shop_web");
     let next = SHOP
         .replace("SIZE: '1'", "SIZE: '2'")
         .replace("  db:\n    image: shoal/web:1", "  db:\n    image: shoal/web:3");
@@ -975,7 +975,7 @@ fn services_wait_for_each_other(cluster: &Cluster) -> Result<()> {
         &["stack shop went back to revision 1: shop_db: ", "\"ExitCode\":3"],
     )?;
     assert_eq!(text.matches("\"ExitCode\"").count(), 1, "one outcome:\n{text}");
-    assert_eq!(cluster.running("shop_web")?, web, "nobody touched what waited");
+    assert_eq!(cluster.running("shop_web"), web, "nobody touched what waited");
     told(
         cluster,
         "shoal stack history shop",
@@ -1022,7 +1022,7 @@ fn a_day_of_an_operator(cluster: &Cluster) -> Result<()> {
 
     told(cluster, "shoal stack stop day", 0, &["stopped service day_web"])?;
     assert_eq!(
-        cluster.running("day_web")?.len(),
+        cluster.running("day_web").len(),
         0,
         "the command waits for their end"
     );

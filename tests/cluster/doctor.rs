@@ -2,11 +2,10 @@
 //! cause; what comes back by itself does: after reboots, another address of a host, and an upgrade, by virtual IP and
 //! by published port, sealed and not.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_tests::bed::{Output, Result, image, package, wait_for};
-use shoal_tests::cluster::Cluster;
+use shoal_tests::cluster::{Cluster, wait_for_responses};
 
 const SOON: Duration = Duration::from_secs(90);
 /// A task is chosen by chance for each question: one of three is left out of all of them in one of 60,000 cases.
@@ -70,24 +69,11 @@ fn all_reach_all(cluster: &Cluster, service: &str) -> Result<()> {
     let container = format!("$(docker ps --quiet --filter label=com.docker.swarm.service.name={service})");
     let ask = format!("docker exec {container} traffic ask --tcp {service}:9000 {ASKED}");
     for host in cluster.bed.hosts() {
-        wait_for(
-            &format!("all tasks of {service} to answer {}", host.name()),
-            SOON,
-            || all_answered(host.sh(&ask), ""),
-        )?;
+        wait_for_responses(&format!("{service} from {}", host.name()), 3, SOON, || {
+            host.sh(&ask)
+        })?;
     }
     Ok(())
-}
-
-/// Whether three tasks did, and each answer has these words.
-fn all_answered(answers: Result<String>, words: &str) -> std::result::Result<(), String> {
-    let text = answers.map_err(|error| error.to_string())?;
-    let tasks: BTreeSet<_> = text.lines().filter_map(|line| line.split(' ').next()).collect();
-    if tasks.len() == 3 && !text.contains("lost") && text.lines().all(|line| line.contains(words)) {
-        Ok(())
-    } else {
-        Err(text)
-    }
 }
 
 /// By virtual IP as before, also where all is sealed, and from outside through each node with the client's address.
@@ -99,10 +85,9 @@ fn sound_on_all_ways(cluster: &Cluster, third_address: &str) -> Result<()> {
     for entry in [bed.host(1).address(), bed.host(2).address(), third_address] {
         for port in [9000, 9100] {
             let ask = format!("{} ask --tcp {entry}:{port} {ASKED}", traffic.display());
-            let what = format!("all tasks to answer from outside behind {entry}:{port}");
-            wait_for(&what, SOON, || {
-                all_answered(bed.at_switch(&ask).and_then(Output::ok), &from)
-            })?;
+            let request = || bed.at_switch(&ask).and_then(Output::ok);
+            let responses = wait_for_responses(&format!("{entry}:{port}"), 3, SOON, request)?;
+            assert!(responses.lines().all(|line| line.contains(&from)), "{responses}");
         }
     }
     Ok(())

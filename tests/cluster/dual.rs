@@ -6,7 +6,7 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use shoal_tests::bed::{Bed, Result, image, wait_for};
-use shoal_tests::cluster::Cluster;
+use shoal_tests::cluster::{Cluster, wait_for_responses};
 use shoal_tests::guide::page;
 
 const SOON: Duration = Duration::from_secs(60);
@@ -88,18 +88,8 @@ fn ask(cluster: &Cluster, from: From, (way, at): (&str, &str), wait_ms: u32) -> 
 
 /// Asks until that many tasks answer and nothing is lost; answers what was told.
 fn wait_all(cluster: &Cluster, from: From, (way, at): (&str, &str), tasks: usize) -> Result<String> {
-    wait_for(
-        &format!("{tasks} tasks over IPv6 behind {way} {at} for {from:?}"),
-        SOON,
-        || {
-            let text = ask(cluster, from, (way, at), 700).map_err(|e| e.to_string())?;
-            if names(&text).len() == tasks && !text.contains("lost") {
-                Ok(text)
-            } else {
-                Err(text)
-            }
-        },
-    )
+    let path = format!("{way} {at} from {from:?}");
+    wait_for_responses(&path, tasks, SOON, || ask(cluster, from, (way, at), 700))
 }
 
 /// One question is not answered over IPv6.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_tests::bed::{Host, Output, Result, image, wait_for};
-use shoal_tests::cluster::Cluster;
+use shoal_tests::cluster::{Cluster, wait_for_responses};
 
 const SOON: Duration = Duration::from_secs(60);
 /// After this long traffic is back from any blow, on a busy machine, too; without the agent it takes a second.
@@ -59,15 +59,15 @@ fn names(answers: &str) -> BTreeSet<&str> {
 /// Each task reaches each other by virtual IP and by address.
 fn all_reach_all(cluster: &Cluster, within: Duration) -> Result<()> {
     for host in HOSTS {
-        wait_for(&format!("all tasks to answer host {host}"), within, || {
-            let words = "--tcp web:9000 --count 24 --fresh yes --wait 500";
-            let text = ask(cluster, (host, "web"), words).map_err(|e| e.to_string())?;
-            if names(&text).len() == 3 && !text.contains("lost") {
-                Ok(())
-            } else {
-                Err(text)
-            }
-        })?;
+        let request = || {
+            ask(
+                cluster,
+                (host, "web"),
+                "--tcp web:9000 --count 24 --fresh yes --wait 500",
+            )
+        };
+        let responses = wait_for_responses(&format!("the overlay from h{host}"), 3, within, request)?;
+        assert_eq!(names(&responses).len(), 3, "{responses}");
     }
     Ok(())
 }

@@ -129,7 +129,7 @@ fn an_image_behind_a_password_is_had_with_the_clusters_credentials_also_on_a_lat
     cluster.ok("service update --constraint-rm node.hostname==h2 private")?;
     cluster.ok("node update --availability drain h2")?;
     wait_for("the task on h1", SOON, || {
-        let running = cluster.running("private").map_err(|e| e.to_string())?;
+        let running = cluster.running("private");
         let there = running.len() == 1 && running[0].host == 1;
         if there {
             Ok(())

@@ -55,7 +55,7 @@ fn deploy(image: u32) -> String {
 
 fn versions(cluster: &Cluster, image: &str, count: usize) -> Result<()> {
     wait_for(&format!("{count} of {image}"), SOON, || {
-        let running = cluster.running("job_web").map_err(|e| e.to_string())?;
+        let running = cluster.running("job_web");
         let right = running.len() == count && running.iter().all(|one| one.image.starts_with(image));
         if right {
             return Ok(());
@@ -194,7 +194,7 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     let image = scale_to_six(cluster)?;
     cluster.bed.host(4).unplug()?;
     wait_for("web to be replaced on two workers", SOON, || {
-        let running = cluster.running("job_web").map_err(|e| e.to_string())?;
+        let running = cluster.running("job_web");
         let elsewhere = running.iter().filter(|one| one.host != 4).count();
         if elsewhere == 6 {
             Ok(())
@@ -203,7 +203,7 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
         }
     })?;
     assert!(
-        cluster.running("job_db")?.iter().all(|one| one.host == 4),
+        cluster.running("job_db").iter().all(|one| one.host == 4),
         "db left its volume"
     );
     cluster.bed.host(4).plug()?;
@@ -211,7 +211,7 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     versions(cluster, &image, 6)?;
     // What ran while the node was away is ended: a container that is listed may be gone a moment later.
     wait_for("db to find its volume again", SOON, || {
-        let back = cluster.running("job_db").map_err(|e| e.to_string())?;
+        let back = cluster.running("job_db");
         let [db] = &back[..] else {
             return Err(format!("{back:#?}"));
         };
@@ -231,7 +231,7 @@ fn drain_h5(cluster: &Cluster) -> Result<()> {
         "tasks are left on a drained host"
     );
     wait_for("h5 to be empty", SOON, || {
-        let running = cluster.running("job_web").map_err(|e| e.to_string())?;
+        let running = cluster.running("job_web");
         let left = running.len() == 6 && running.iter().all(|one| one.host != 5);
         if left {
             Ok(())
@@ -248,15 +248,17 @@ fn a_drained_worker_gets_its_share_back_with_a_rebalance(cluster: &Cluster) -> R
     let on_h5 = || {
         cluster
             .running("job_web")
-            .map(|all| all.iter().filter(|one| one.host == 5).count())
+            .iter()
+            .filter(|one| one.host == 5)
+            .count()
     };
     let plan = cluster.ok("rebalance --dry-run")?;
     assert!(
-        plan.contains("job_web.") && plan.contains("h5") && on_h5()? == 0,
+        plan.contains("job_web.") && plan.contains("h5") && on_h5() == 0,
         "{plan}"
     );
     cluster.bed.host(1).exec_within(SOON, "shoal rebalance")?.ok()?;
-    assert_eq!(on_h5()?, 2);
+    assert_eq!(on_h5(), 2);
     Ok(())
 }
 

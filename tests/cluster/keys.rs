@@ -54,7 +54,7 @@ fn a_new_root_waits_for_a_host_that_is_away_and_restarts_no_task() -> Result<()>
     cluster.ok(&format!(
         "{CREATE} --name idle --constraint node.hostname==h2 shoal/idle:1"
     ))?;
-    let tasks = ids(&cluster.running("idle")?);
+    let tasks = ids(&cluster.running("idle"));
     let token = cluster.ok("cluster join-token operator --quiet")?;
     let at = |desk: &str, arguments: &str| format!("HOME=/tmp/{desk} shoal {arguments}");
     for desk in ["mine", "stolen"] {
@@ -104,7 +104,7 @@ fn a_new_root_waits_for_a_host_that_is_away_and_restarts_no_task() -> Result<()>
     restart(third, "running")?;
     cluster.ok(&format!("{CREATE} --name everywhere --mode global shoal/idle:1"))?;
     cluster.wait_running("everywhere", 3, SOON)?;
-    assert_eq!(ids(&cluster.running("idle")?), tasks);
+    assert_eq!(ids(&cluster.running("idle")), tasks);
     Ok(())
 }
 
@@ -167,7 +167,7 @@ fn one_manager_goes_on_alone_and_what_it_never_heard_of_runs_until_it_is_purged(
     let create =
         |name: &str| format!("shoal {CREATE} --name {name} --constraint node.hostname==h1 shoal/idle:1");
     first.sh(&create("known"))?;
-    let tasks = ids(&cluster.running("known")?);
+    let tasks = ids(&cluster.running("known"));
     cluster.ok("cluster update --autolock")?;
     let key = cluster.ok("cluster unlock-key --quiet")?;
     wait_key_file(first, "!")?;
@@ -198,6 +198,6 @@ fn one_manager_goes_on_alone_and_what_it_never_heard_of_runs_until_it_is_purged(
     first.wait_sh("a second manager", SOON, "shoal node promote h2")?;
     wait_state(second, "running")?;
     wait_key_file(second, "!")?;
-    assert_eq!(ids(&cluster.running("known")?), tasks);
+    assert_eq!(ids(&cluster.running("known")), tasks);
     Ok(())
 }

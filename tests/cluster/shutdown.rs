@@ -106,7 +106,7 @@ services:
     let event = "shoal events --since 1h --until 0s | grep 'is down: the host is shutting down'";
     manager.wait_sh("the node to be down", TIMEOUT, event)?;
     wait_for_responders("h1")?;
-    assert_eq!(cluster.running("app_web")?.len(), 2);
+    assert_eq!(cluster.running("app_web").len(), 2);
 
     // The shutdown may end the command before it exits.
     worker.exec("touch /opt/release")?;

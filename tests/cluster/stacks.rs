@@ -84,12 +84,12 @@ fn development_and_production(cluster: &Cluster) -> Result<()> {
     for port in [8080, 9229] {
         assert!(cluster.wait_answer(1, port, SOON)?.contains("version 2"));
     }
-    let database = cluster.running("shop_db")?;
+    let database = cluster.running("shop_db");
 
     deploy(cluster, "shop", "-c compose.yaml -c compose.prod.yaml")?;
     assert_eq!(cluster.wait_running("shop_web", 2, SOON)?.len(), 2);
     assert_eq!(inside(cluster, "shop_web", sees)?, format!("2 warn {url}"));
-    assert_eq!(cluster.running("shop_db")?, database, "it is the same everywhere");
+    assert_eq!(cluster.running("shop_db"), database, "it is the same everywhere");
     assert!(cluster.wait_answer(3, 80, SOON)?.contains("version 2"));
     for port in [8080, 9229] {
         let call = format!(
@@ -106,7 +106,7 @@ fn development_and_production(cluster: &Cluster) -> Result<()> {
     }
 
     assert_eq!(
-        cluster.running("shop_adminer")?,
+        cluster.running("shop_adminer"),
         [],
         "nobody asked for the profile"
     );
@@ -115,7 +115,7 @@ fn development_and_production(cluster: &Cluster) -> Result<()> {
         "shop",
         "-c compose.yaml -c compose.prod.yaml --profile tools",
     )?;
-    assert_eq!(cluster.running("shop_adminer")?.len(), 1);
+    assert_eq!(cluster.running("shop_adminer").len(), 1);
     cluster.ok("stack rm shop").map(drop)
 }
 
@@ -178,7 +178,7 @@ fn homemade(cluster: &Cluster) -> Result<()> {
     let running = |greeting: &str| -> Result<_> {
         deploy(cluster, "homemade", "--build --ship")?;
         assert_eq!(inside(cluster, "homemade_greeter", "echo $GREETING")?, greeting);
-        let running = cluster.running("homemade_greeter")?;
+        let running = cluster.running("homemade_greeter");
         let hosts: BTreeSet<usize> = running.iter().map(|one| one.host).collect();
         assert_eq!(hosts.len(), 3, "{running:?}");
         Ok(running)
@@ -232,7 +232,7 @@ fn scaled_api(cluster: &Cluster) -> Result<()> {
 fn monitoring(cluster: &Cluster) -> Result<()> {
     carry(cluster.bed.host(1), "monitoring")?;
     deploy(cluster, "monitoring", "")?;
-    let exporters = cluster.running("monitoring_node-exporter")?;
+    let exporters = cluster.running("monitoring_node-exporter");
     let hosts: Vec<usize> = exporters.iter().map(|one| one.host).collect();
     assert_eq!(hosts, [1, 2, 3], "one on each");
     let arguments = inside(
@@ -250,7 +250,7 @@ fn monitoring(cluster: &Cluster) -> Result<()> {
         let seen = cluster.ok(&format!("exec {exporter} cat /host/etc/hostname"))?;
         assert_eq!(seen.trim(), host.name(), "it sees the node that it is on");
     }
-    let prometheus = cluster.running("monitoring_prometheus")?;
+    let prometheus = cluster.running("monitoring_prometheus");
     assert_eq!(
         prometheus.iter().map(|one| one.host).collect::<Vec<_>>(),
         [1],
@@ -276,7 +276,7 @@ fn training(cluster: &Cluster) -> Result<()> {
         .wait_sh("the node to lend its GPU", SOON, seen)?;
     carry(cluster.bed.host(1), "training")?;
     deploy(cluster, "training", "")?;
-    let running = cluster.running("training_train")?;
+    let running = cluster.running("training_train");
     assert_eq!(running.iter().map(|one| one.host).collect::<Vec<_>>(), [3]);
     let got = inside(
         cluster,
@@ -341,10 +341,7 @@ fn colours(cluster: &Cluster) -> Result<()> {
     run(cluster, &page[2])?;
     let hosts = cluster.bed.hosts();
     let mut clients: Vec<_> = hosts.iter().map(client).collect::<Result<_>>()?;
-    let behind = [
-        cluster.running("colours_blue")?,
-        cluster.running("colours_green")?,
-    ];
+    let behind = [cluster.running("colours_blue"), cluster.running("colours_green")];
     let mut seen = vec![0; hosts.len()];
     // All that was asked after the deployment is answered by the colour that it names.
     for (block, colour) in [
@@ -367,7 +364,7 @@ fn colours(cluster: &Cluster) -> Result<()> {
     }
     for (service, before) in ["colours_blue", "colours_green"].into_iter().zip(behind) {
         assert_eq!(
-            ids(&cluster.running(service)?),
+            ids(&cluster.running(service)),
             ids(&before),
             "nobody touched {service}"
         );

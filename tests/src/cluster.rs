@@ -183,19 +183,19 @@ impl Cluster {
     }
 
     /// The containers of a service that run, on all hosts whose Engine responds.
-    pub fn running(&self, service: &str) -> Result<Vec<Running>> {
+    pub fn running(&self, service: &str) -> Vec<Running> {
         let hosts = self.bed.hosts().iter();
         let mut found: Vec<Running> = hosts
             .flat_map(|host| running_on(host, service).unwrap_or_default())
             .collect();
         found.sort();
-        Ok(found)
+        found
     }
 
     /// Waits until exactly `count` containers of a service run, and returns them.
     pub fn wait_running(&self, service: &str, count: usize, within: Duration) -> Result<Vec<Running>> {
         wait_for(&format!("{count} containers of {service}"), within, || {
-            let running = self.running(service).map_err(|e| e.to_string())?;
+            let running = self.running(service);
             if running.len() == count {
                 return Ok(running);
             }
@@ -251,7 +251,7 @@ pub fn wait_for_responses(
     tasks: usize,
     within: Duration,
     request: impl Fn() -> Result<String>,
-) -> Result<()> {
+) -> Result<String> {
     wait_for(
         &format!("{tasks} tasks to respond through {path}"),
         within,
@@ -259,7 +259,7 @@ pub fn wait_for_responses(
             let responses = request().map_err(|error| error.to_string())?;
             let senders: BTreeSet<_> = responses.lines().map(|line| line.split(' ').next()).collect();
             if senders.len() == tasks && !responses.contains("lost") {
-                Ok(())
+                Ok(responses)
             } else {
                 Err(responses)
             }

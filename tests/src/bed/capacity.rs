@@ -1,8 +1,8 @@
 //! Limits how many test hosts run at once.
 //!
-//! All cluster tests start together, and each waits here until the machine has capacity for its bed. Beds that several
-//! scenarios share go first, then the largest, so that long tests start early and short ones fill the end of the run. Tests
-//! that generate load run one after another in a lane of their own, which takes a fixed share while any of them remains.
+//! The test harness starts all cluster tests at once. Each blocks in [`Permit::acquire`] until its hosts fit under the limit
+//! of five hosts per core. Beds shared by several scenarios are admitted first, then the beds with the most hosts, so long
+//! tests start early. Load tests run one at a time, and four hosts of the limit stay reserved until the last has finished.
 
 use std::cell::Cell;
 use std::io::Write as _;
