@@ -196,7 +196,8 @@ install_files() {
   put "$here/completion/shoal.zsh" /usr/local/share/zsh/site-functions/_shoal 644
   put "$here/completion/shoal.fish" /etc/fish/completions/shoal.fish 644
   mkdir -p /etc/systemd/system
-  for unit in $(units); do
+  # The operator enables the backup timer, after choosing a key.
+  for unit in $(units) $([ "$manager" = no ] || echo shoal-backup.service shoal-backup.timer); do
     put "$here/systemd/$unit" "/etc/systemd/system/$unit" 644
   done
   mkdir -p -m 755 /etc/shoal

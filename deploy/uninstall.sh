@@ -79,7 +79,7 @@ close_firewalls() {
     / comment "shoal / { print "delete rule " table " " chain " handle " $NF }' | nft -f - 2>/dev/null || true
 }
 
-for unit in shoal-agent.service shoal-manager.service shoal-secrets.service; do
+for unit in shoal-backup.timer shoal-backup.service shoal-agent.service shoal-manager.service shoal-secrets.service; do
   [ -e "/etc/systemd/system/$unit" ] || continue
   if [ -d /run/systemd/system ]; then
     systemctl disable --now "$unit" 2>/dev/null

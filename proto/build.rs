@@ -2,34 +2,104 @@
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     #[cfg(feature = "wire")]
-    {
-        let mut files = Vec::new();
-        for entry in std::fs::read_dir("shoal/v1")? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|e| e == "proto") {
-                files.push(path);
-            }
-        }
-        files.sort();
-        let set = protox::compile(&files, ["."])?;
-        // Their `Debug` would show secrets; `src/wire/redact.rs` writes it instead.
-        let redacted = [
-            "RegistryCredential",
-            "JoinToken",
-            "Promote",
-            "BlobChunk",
-            "ContentChunk",
-            "IssueCertificateRequest",
-            "JoinRequest",
-            "CommandSpec",
-            "UnlockKey",
-            "UnlockRequest",
-        ];
-        tonic_prost_build::configure()
-            .btree_map(".")
-            .skip_debug(redacted.map(|message| format!("shoal.v1.{message}")))
-            .compile_fds(set)?;
-    }
+    wire::compile()?;
     println!("cargo:rerun-if-changed=shoal/v1");
     Ok(())
+}
+
+#[cfg(feature = "wire")]
+mod wire {
+    use std::error::Error;
+    use std::fmt::Write as _;
+    use std::path::Path;
+
+    use protox::prost_reflect::{DescriptorPool, MessageDescriptor};
+
+    const PACKAGE: &str = "shoal.v1";
+
+    /// Messages whose generated `Debug` would show secrets. `src/wire/redact.rs` implements it instead.
+    const REDACTED: [&str; 14] = [
+        "BackupChunk",
+        "BlobChunk",
+        "CommandSpec",
+        "ContentChunk",
+        "IssueCertificateRequest",
+        "JoinRequest",
+        "JoinToken",
+        "Promote",
+        "ReconnectRequest",
+        "RegistryCredential",
+        "RestoreRequest",
+        "RestoreResponse",
+        "UnlockKey",
+        "UnlockRequest",
+    ];
+
+    pub(crate) fn compile() -> Result<(), Box<dyn Error>> {
+        let files = std::fs::read_dir("shoal/v1")?.map(|entry| entry.map(|entry| entry.path()));
+        let mut files = files.collect::<Result<Vec<_>, _>>()?;
+        files.retain(|path| path.extension().is_some_and(|extension| extension == "proto"));
+        files.sort();
+        let mut compiler = protox::Compiler::new(["."])?;
+        compiler
+            .include_source_info(true)
+            .include_imports(true)
+            .open_files(files)?;
+
+        let table = Path::new(&std::env::var("OUT_DIR")?).join("schema.rs");
+        std::fs::write(table, schema_table(&compiler.descriptor_pool())?)?;
+
+        let mut config = tonic_prost_build::Config::new();
+        config.enable_type_names();
+        tonic_prost_build::configure()
+            .btree_map(".")
+            .codec_path("crate::wire::schema::StrictCodec")
+            .skip_debug(REDACTED.map(|message| format!("{PACKAGE}.{message}")))
+            .compile_fds_with_config(compiler.file_descriptor_set(), config)?;
+        Ok(())
+    }
+
+    /// The Rust expression that `src/wire/schema.rs` includes: every message, sorted by name.
+    fn schema_table(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
+        let level = pool
+            .get_extension_by_name("shoal.v1.level")
+            .ok_or("level.proto is missing")?;
+        let mut messages: Vec<_> = pool
+            .all_messages()
+            .filter(|message| message.package_name() == PACKAGE)
+            .collect();
+        messages.sort_by(|one, other| one.full_name().cmp(other.full_name()));
+        let operator_services = pool
+            .services()
+            .filter(|service| ["Control", "Local"].contains(&service.name()));
+        let requests: Vec<MessageDescriptor> = operator_services
+            .flat_map(|service| service.methods().map(|method| method.input()).collect::<Vec<_>>())
+            .collect();
+
+        let mut table = String::from("&[\n");
+        for message in &messages {
+            let (name, is_request) = (
+                &message.full_name()[PACKAGE.len() + 1..],
+                requests.contains(message),
+            );
+            writeln!(
+                table,
+                "MessageSchema {{ name: {name:?}, is_request: {is_request}, fields: &["
+            )?;
+            for field in message.fields() {
+                let (number, name) = (field.number(), field.name());
+                let level = field.options().get_extension(&level).as_u32().unwrap_or_default();
+                let nested = messages
+                    .iter()
+                    .position(|other| field.kind().as_message() == Some(other));
+                let repeated = field.is_list() || field.is_map();
+                writeln!(
+                    table,
+                    "Field {{ number: {number}, name: {name:?}, level: {level}, nested: {nested:?}, repeated: {repeated} }},"
+                )?;
+            }
+            table.push_str("] },\n");
+        }
+        Ok(table + "]")
+    }
 }

@@ -52,6 +52,7 @@ const DOORS: [(&str, &[&str]); 8] = [
     (
         "wire::",
         &[
+            "proto/build.rs",
             "proto/src",
             "manager/src/api",
             "manager/src/raft/network",

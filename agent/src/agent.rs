@@ -212,7 +212,7 @@ impl Agent {
             }
             Word::HostShutdown(phase) => {
                 self.local.shutdown = Some(phase);
-                self.outbox.reporter().note_host_shutdown();
+                self.outbox.reporter().note_engine(EngineWord::HostShutdown);
             }
         }
     }
@@ -339,7 +339,11 @@ impl Agent {
                 &self.parts.facts,
             );
         }
-        let unknown = plan.unknown.iter().map(|unknown| unknown.task).collect();
+        let unknown = plan
+            .unknown
+            .into_iter()
+            .map(|unknown| (unknown.task, unknown.name))
+            .collect();
         self.report(unknown, world.instance.is_some());
         if world.instance.is_some() {
             self.sweeper
@@ -352,7 +356,7 @@ impl Agent {
             .map_or(tick, |due| Duration::from_millis(due.ms_since(now)).min(tick))
     }
 
-    fn report(&self, unknown: Vec<TaskId>, engine_answers: bool) {
+    fn report(&self, unknown: BTreeMap<TaskId, String>, engine_answers: bool) {
         let mut reporter = self.outbox.reporter();
         for (task, record) in &self.local.records {
             if self.local.assignments.tasks.contains_key(task) {

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use shoal_proto::container::{FileTarget, SecretUse};
+use shoal_proto::container::{FileTarget, Mount, MountKind, SecretUse};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::VersionId;
 use shoal_proto::task::{DesiredState, TaskState};
@@ -307,4 +307,70 @@ async fn an_increment_removes_by_name() {
     })
     .await;
     assert_eq!(node.count("stop"), 1);
+}
+
+fn with_volume(number: u64) -> Assigned {
+    let mut task = assigned(number, DesiredState::Running);
+    Arc::make_mut(&mut task.template).container.mounts.push(Mount {
+        destination: "/data".to_owned(),
+        read_only: false,
+        kind: MountKind::Volume {
+            name: "data".to_owned(),
+            driver: String::new(),
+            driver_options: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            no_copy: false,
+            subpath: String::new(),
+        },
+    });
+    task
+}
+
+impl Node {
+    async fn until_message(&mut self, number: u64, text: &str) {
+        let has_message = |node: &Self| {
+            let statuses = node.handle.outbox.reporter().clone().open();
+            statuses
+                .iter()
+                .any(|(task, status)| *task == task_id(number) && status.message.contains(text))
+        };
+        self.until(text, has_message).await;
+    }
+}
+
+#[tokio::test]
+async fn no_task_starts_on_a_volume_that_an_unassigned_container_holds() {
+    let mut node = Node::new();
+    node.assign(vec![with_volume(1)]);
+    node.until_state(1, TaskState::Running).await;
+    node.assign(vec![with_volume(2)]);
+    node.until_message(2, "waits for volume data").await;
+    assert_eq!(node.count("start"), 1);
+    node.handle.say(Word::Remove(task_id(1)));
+    node.until_state(2, TaskState::Running).await;
+}
+
+#[tokio::test]
+async fn a_required_volume_is_not_created_empty() {
+    let mut node = Node::new();
+    let mut task = with_volume(1);
+    task.required_volumes = vec!["data".to_owned()];
+    node.assign(vec![task]);
+    node.until_message(1, "shoal volume restore data FILE").await;
+    assert_eq!(node.count("create"), 0);
+    node.assign(vec![with_volume(1)]);
+    node.until_state(1, TaskState::Running).await;
+}
+
+#[tokio::test]
+async fn an_undecodable_task_is_reported_as_rejected() {
+    let mut node = Node::new();
+    node.assign(vec![
+        Assigned::undecodable(task_id(1), "unknown mount"),
+        assigned(2, DesiredState::Running),
+    ]);
+    node.until_state(1, TaskState::Rejected).await;
+    node.until_message(1, "unknown mount").await;
+    node.until_state(2, TaskState::Running).await;
+    assert_eq!(node.count("create"), 1);
 }

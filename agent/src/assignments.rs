@@ -12,10 +12,12 @@ use shoal_proto::container::LogDriver;
 use shoal_proto::digest::Digest;
 use shoal_proto::generic::Things;
 use shoal_proto::id::{ClusterId, NetworkId, RevisionId, ServiceId, TaskId, VersionId};
+use shoal_proto::level::VERSION;
 use shoal_proto::network::Network;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{NetworkTarget, SlotKey, TaskTemplate};
-use shoal_proto::task::{DesiredState, TaskStatus};
+use shoal_proto::task::{DesiredState, TaskState, TaskStatus};
+use shoal_proto::time::Timestamp;
 use shoal_proto::view::{View, ViewChange};
 
 use crate::engine::Credentials;
@@ -67,6 +69,9 @@ pub struct Assigned {
     /// Those of its contents that are templates.
     #[serde(default)]
     pub templates: BTreeSet<VersionId>,
+    /// Volumes that must exist before the task is prepared, because they held data when the cluster was restored.
+    #[serde(default)]
+    pub required_volumes: Vec<String>,
 }
 
 /// Which set this is: a later incarnation outranks any index.
@@ -206,6 +211,41 @@ impl Assignments {
 }
 
 impl Assigned {
+    /// A stand-in for an assignment that cannot be decoded. The agent reports the task as rejected, and stops its container if
+    /// it has one.
+    #[must_use]
+    pub fn undecodable(task: TaskId, error: &str) -> Self {
+        let message =
+            format!("agent {VERSION} cannot decode this task ({error}): upgrade Shoal on this node");
+        Self {
+            task,
+            service: ServiceId::new(Timestamp::ZERO, 0),
+            service_name: String::new(),
+            service_labels: BTreeMap::new(),
+            stack: None,
+            slot: SlotKey::Number(0),
+            revision: RevisionId::new(Timestamp::ZERO, 0),
+            desired: DesiredState::Shutdown,
+            inherits: None,
+            stop_reason: Some(Reason::Other(message.clone())),
+            template: Arc::default(),
+            revision_number: 0,
+            contents: BTreeMap::new(),
+            credential: None,
+            default_log: None,
+            spares: Vec::new(),
+            status: TaskStatus {
+                state: TaskState::Rejected,
+                message,
+                ..TaskStatus::default()
+            },
+            addresses: BTreeMap::new(),
+            given: Things::new(),
+            templates: BTreeSet::new(),
+            required_volumes: Vec::new(),
+        }
+    }
+
     /// Networks of the cluster the task is on.
     pub fn networks(&self) -> impl Iterator<Item = NetworkId> + '_ {
         self.template

@@ -25,6 +25,12 @@ pub enum Command {
     Run(Box<RunArgs>),
     /// Make this host a node of a cluster
     Join(JoinArgs),
+    /// Connect this node to a restored manager, and keep its running containers
+    #[command(
+        after_help = "`shoal-manager restore` prints this command with its arguments.\n\n\
+        Example:\n  shoal-agent reconnect 10.0.0.21:4600 --token SHOAL-1-..."
+    )]
+    Reconnect(ReconnectArgs),
     /// End this host's membership: its tasks, networks and secrets go
     Leave(LeaveArgs),
     /// Say what the daemon on this host is and waits for
@@ -125,6 +131,20 @@ pub struct JoinArgs {
     /// Give up what this host was before, with the tasks it runs
     #[arg(long)]
     pub reset: bool,
+    /// The daemon's own socket
+    #[command(flatten)]
+    pub socket: SocketArgs,
+}
+
+/// Arguments of `reconnect`.
+#[derive(Debug, Args)]
+pub struct ReconnectArgs {
+    /// A manager of this node's cluster
+    #[arg(value_name = "ADDR[:PORT]")]
+    pub address: String,
+    /// The worker token
+    #[command(flatten)]
+    pub token: TokenArgs,
     /// The daemon's own socket
     #[command(flatten)]
     pub socket: SocketArgs,

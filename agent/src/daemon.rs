@@ -16,10 +16,11 @@ use shoal_daemon::order::{
 };
 use shoal_daemon::program::{Exit, Fatal, notify_ready};
 use shoal_daemon::socket::Socket;
-use shoal_proto::identity::{LiveCredentials, Membership};
+use shoal_proto::identity::{Joined, LiveCredentials, Membership};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tonic::transport::Server;
 
 use crate::agent::{Agent, AgentHandle, Parts, Word};
@@ -101,6 +102,8 @@ enum End {
     /// It has left; what is left of the cluster.
     Gone(Option<Answer<Vec<String>>>, Vec<String>),
     Rejoin(JoinOrder, Answer<Outcome>),
+    /// It continues with this certificate and these managers.
+    Reconnect(Box<Joined>, Answer<Outcome>),
     /// It goes on: an orderly leave could not remove everything.
     Stays(Option<Answer<Vec<String>>>, Vec<String>),
 }
@@ -202,6 +205,7 @@ impl Daemon {
                 }
                 End::Left(_, answer) => answer_with(answer, Ok(Vec::new())),
                 End::Rejoin(order, answer) => member = self.join(order, answer).await,
+                End::Reconnect(joined, answer) => member = self.reconnect(*joined, answer)?,
                 End::Stays(answer, left) => {
                     let words = format!(
                         "this host stays a member, because not all of the cluster could be removed from it: {}; leave \
@@ -227,8 +231,14 @@ impl Daemon {
                 () = self.stop.cancelled() => return None,
             };
             match order {
-                Order::Init(..) | Order::Unlock(..) | Order::Recover(..) => order.refuse(FOR_MANAGERS),
+                Order::Init(..) | Order::Unlock(..) | Order::Recover(..) | Order::Restore(..) => {
+                    order.refuse(FOR_MANAGERS)
+                }
                 Order::Leave(_, answer) => refuse(answer, "this host belongs to no cluster"),
+                Order::Reconnect(_, answer) => refuse(
+                    answer,
+                    "this host belongs to no cluster: run `shoal-agent join` instead",
+                ),
                 Order::Join(order, answer) => {
                     if let Some(member) = self.join(order, answer).await {
                         return Some(member);
@@ -277,6 +287,24 @@ impl Daemon {
         }
     }
 
+    /// Stores the new identity. The old session has stopped, so it cannot overwrite the list of managers.
+    fn reconnect(&self, joined: Joined, answer: Answer<Outcome>) -> Result<Option<Member>, DaemonError> {
+        self.state.send_modify(|state| state.phase = Phase::Joining);
+        let stored = self
+            .home
+            .keep(&joined.credentials, &joined.managers)
+            .map(|()| Outcome {
+                membership: self.home.membership(&joined.credentials, joined.managers),
+                before: Before::Already,
+                warnings: joined.warnings,
+            });
+        answer_with(
+            answer,
+            stored.map_err(|error| Status::internal(error.to_string())),
+        );
+        Ok(self.home.load()?)
+    }
+
     fn advertise(&self) -> Option<String> {
         self.args.advertise.map(|address| address.to_string())
     }
@@ -316,6 +344,7 @@ impl Daemon {
                 running.clean_up(ORDERLY).await;
                 self.forget(running).await?;
             }
+            End::Reconnect(..) => running.stop().await,
             End::Gone(..) | End::Stays(..) => {}
         }
         Ok(end)
@@ -406,8 +435,12 @@ impl Daemon {
                     }
                 }
                 Some(order) = self.orders.recv() => match order {
-                    Order::Init(..) | Order::Unlock(..) | Order::Recover(..) => order.refuse(FOR_MANAGERS),
+                    Order::Init(..) | Order::Unlock(..) | Order::Recover(..) | Order::Restore(..) => order.refuse(FOR_MANAGERS),
                     Order::Leave(how, answer) => return End::Left(how, answer),
+                    Order::Reconnect(order, answer) => match identity::reconnect(&self.home, &order).await {
+                        Ok(joined) => return End::Reconnect(Box::new(joined), answer),
+                        Err(error) => refuse(answer, &error.to_string()),
+                    },
                     Order::Join(order, answer) => match identity::join(&self.home, &order).await {
                         Ok(Joining::GiveUpFirst) => return End::Rejoin(order, answer),
                         Ok(Joining::Already | Joining::New(..)) => {
@@ -515,4 +548,5 @@ impl Running {
     }
 }
 
-const FOR_MANAGERS: &str = "an agent founds, unlocks and recovers no cluster: `shoal-manager` does";
+const FOR_MANAGERS: &str =
+    "this is the agent's socket: only `shoal-manager` founds, unlocks, recovers or restores a cluster";

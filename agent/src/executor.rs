@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use shoal_proto::hook::Hook;
-use shoal_proto::id::{TaskId, VersionId};
+use shoal_proto::id::{ClusterId, TaskId, VersionId};
 use shoal_proto::service::HostPort;
 use shoal_proto::view::Secrecy;
 use tokio::sync::{Semaphore, mpsc};
@@ -82,6 +82,7 @@ pub struct Executor {
 struct Preparation {
     assigned: Assigned,
     plan: ContainerPlan,
+    cluster: ClusterId,
 }
 
 impl Executor {
@@ -131,6 +132,7 @@ impl Executor {
                     Ok(plan) => self.prepare(Preparation {
                         assigned: assigned.clone(),
                         plan,
+                        cluster: facts.cluster,
                     }),
                     Err(error) => {
                         let error = EngineError::Refused(error);
@@ -241,7 +243,13 @@ impl Executor {
     }
 
     async fn prepared(&self, preparation: &Preparation) -> Result<String, Outcome> {
-        let Preparation { assigned, plan } = preparation;
+        let Preparation {
+            assigned,
+            plan,
+            cluster,
+        } = preparation;
+        self.check_required_volumes(*cluster, &assigned.required_volumes)
+            .await?;
         if let Some(words) = self.keeper.port_problem(assigned.service).await {
             return Err(Outcome::Failed(EngineError::Refused(words)));
         }
@@ -264,6 +272,23 @@ impl Executor {
             .await
             .map_err(Outcome::Failed)?;
         Ok(container)
+    }
+
+    async fn check_required_volumes(&self, cluster: ClusterId, required: &[String]) -> Result<(), Outcome> {
+        if required.is_empty() {
+            return Ok(());
+        }
+        let present = self.engine.volumes(cluster).await.map_err(Outcome::Failed)?;
+        match required
+            .iter()
+            .find(|name| !present.iter().any(|volume| volume.plan.name == **name))
+        {
+            None => Ok(()),
+            Some(name) => Err(Outcome::Later(format!(
+                "volume {name} is gone from this node: run `shoal volume restore {name} FILE`, or start empty with \
+                 `docker volume create {name}` on the node"
+            ))),
+        }
     }
 
     /// Makes the networks, and says to the container where it asks for names.

@@ -2,9 +2,9 @@
 //! membership is to be given up first. It writes the identity folder and nothing else.
 
 use shoal_daemon::home::{Home, HomeError, Member};
-use shoal_daemon::order::{FormerMembership, JoinOrder};
+use shoal_daemon::order::{FormerMembership, JoinOrder, ReconnectOrder};
 use shoal_proto::id::ClusterId;
-use shoal_proto::identity::{Membership, Role, dial_pinned};
+use shoal_proto::identity::{self, Applicant, Joined, Membership, Role, dial_pinned};
 
 /// The identity cannot be had.
 #[derive(Debug, thiserror::Error)]
@@ -68,6 +68,26 @@ pub async fn join(home: &Home, order: &JoinOrder) -> Result<Joining, IdentityErr
         return Err(IdentityError::NoNode);
     }
     Ok(Joining::New(Box::new(member), warnings))
+}
+
+/// Gets a certificate for this node from the manager that `order` names. Writes nothing.
+///
+/// # Errors
+/// When the manager belongs to another cluster, or refuses.
+pub async fn reconnect(home: &Home, order: &ReconnectOrder) -> Result<Joined, IdentityError> {
+    let current = home.load()?.ok_or(IdentityError::NoNode)?.credentials;
+    let applicant = Applicant {
+        hostname: home.hostname.clone(),
+        machine: home.machine,
+        ..Applicant::default()
+    };
+    let has_manager = home.folder.has_certificate(Role::Manager);
+    let joined = identity::reconnect(&order.address, &order.token, &current, applicant, has_manager).await;
+    let mut joined = joined.map_err(HomeError::from)?;
+    if !joined.managers.contains(&order.address) {
+        joined.managers.push(order.address.clone());
+    }
+    Ok(joined)
 }
 
 /// Names both clusters; the token's by its id where somebody answers for it.

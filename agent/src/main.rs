@@ -3,7 +3,9 @@
 use std::process::ExitCode;
 
 use clap::Parser as _;
-use shoal_agent::config::{Cli, Command, JoinArgs, LeaveArgs, RunArgs, SocketArgs, TunnelArgs};
+use shoal_agent::config::{
+    Cli, Command, JoinArgs, LeaveArgs, ReconnectArgs, RunArgs, SocketArgs, TunnelArgs,
+};
 use shoal_agent::daemon;
 use shoal_agent::network::wireguard::program;
 use shoal_daemon::args::label_map;
@@ -37,6 +39,7 @@ async fn carry_out(cli: Cli) -> anyhow::Result<ExitCode> {
     match cli.command {
         Command::Run(args) => Ok(run(*args).await),
         Command::Join(args) => join(args).await,
+        Command::Reconnect(args) => reconnect(args).await,
         Command::Leave(args) => leave(args).await,
         Command::Status(args) => status(&args).await,
         Command::Tunnel(args) => tunnel(&args).await,
@@ -72,6 +75,18 @@ async fn join(args: JoinArgs) -> anyhow::Result<ExitCode> {
     warn(&done.warnings);
     let state = if done.already { "is already" } else { "is now" };
     println!("this host {state} node {} of cluster {}", done.node, done.cluster);
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn reconnect(args: ReconnectArgs) -> anyhow::Result<ExitCode> {
+    let token = args.token.read(Kind::Agent)?;
+    let done = connect(&args.socket)
+        .await?
+        .reconnect(args.address, token)
+        .await?;
+    warn(&done.warnings);
+    DaemonClient::wait_until_running(Kind::Agent, &args.socket.socket).await?;
+    println!("node {} is connected to cluster {}", done.node, done.cluster);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -9,7 +9,7 @@ use shoal_proto::id::TaskId;
 use shoal_proto::task::TaskState;
 use shoal_proto::time::Timestamp;
 
-use crate::assignments::Assignments;
+use crate::assignments::{Assigned, Assignments};
 use crate::engine::{ContainerState, Observed};
 use crate::task::{Action, Job, Outcome, Predecessor, Record, ShutdownPhase, Wanted, World};
 
@@ -155,7 +155,8 @@ fn step_task(local: &mut Local, by_task: &ByTask<'_>, task: TaskId, world: &Worl
     let wanted = match assigned {
         Some(assigned) => Some(Wanted::Assigned(
             assigned,
-            predecessor(local, by_task, assigned.inherits),
+            volume_holder(local, by_task, assigned)
+                .unwrap_or_else(|| predecessor(local, by_task, assigned.inherits)),
         )),
         None => local.assignments.removed.contains(&task).then_some(Wanted::Gone),
     };
@@ -179,7 +180,31 @@ fn step_task(local: &mut Local, by_task: &ByTask<'_>, task: TaskId, world: &Worl
     plan.actions.extend(action);
 }
 
-fn predecessor(local: &Local, by_task: &ByTask<'_>, inherits: Option<TaskId>) -> Predecessor {
+/// A running container that is in no assignment, and that has a volume of a task which is about to start.
+fn volume_holder<'c>(local: &Local, by_task: &ByTask<'c>, assigned: &Assigned) -> Option<Predecessor<'c>> {
+    local
+        .records
+        .get(&assigned.task)
+        .filter(|record| record.status.state == TaskState::Ready)?;
+    let mounts = &assigned.template.container.mounts;
+    let running = by_task
+        .0
+        .iter()
+        .filter(|seen| seen.state == ContainerState::Running);
+    let mut unassigned = running.filter(|seen| !local.assignments.tasks.contains_key(&seen.task));
+    unassigned.find_map(|seen| {
+        let volume = seen
+            .volumes
+            .iter()
+            .find(|name| mounts.iter().any(|mount| mount.volume() == Some(name)))?;
+        Some(Predecessor::HoldsVolume {
+            container: &seen.name,
+            volume,
+        })
+    })
+}
+
+fn predecessor(local: &Local, by_task: &ByTask<'_>, inherits: Option<TaskId>) -> Predecessor<'static> {
     let Some(task) = inherits else {
         return Predecessor::Gone;
     };

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::TaskId;
-use shoal_proto::node::HOST_SHUTDOWN;
 use shoal_proto::task::TaskStatus;
 
 /// Reports one message carries.
@@ -17,6 +16,8 @@ pub enum EngineWord {
     Answers,
     /// It does not: its words.
     Silent(String),
+    /// The host is shutting down.
+    HostShutdown,
 }
 
 /// One message to the managers.
@@ -24,8 +25,8 @@ pub enum EngineWord {
 pub enum Report {
     /// Newest statuses.
     Tasks(Vec<(TaskId, TaskStatus)>),
-    /// Containers of the cluster that are in no assignment; the whole list.
-    Unknown(Vec<TaskId>),
+    /// Containers of the cluster that are in no assignment, with their names; the whole list.
+    Unknown(BTreeMap<TaskId, String>),
     /// Whether the Engine answers.
     Engine(EngineWord),
 }
@@ -35,11 +36,10 @@ pub enum Report {
 pub struct Reporter {
     newest: BTreeMap<TaskId, TaskStatus>,
     changed: BTreeSet<TaskId>,
-    unknown: Vec<TaskId>,
+    unknown: BTreeMap<TaskId, String>,
     unknown_changed: bool,
     engine: Option<EngineWord>,
     engine_changed: bool,
-    shutting_down: bool,
 }
 
 impl Reporter {
@@ -58,26 +58,18 @@ impl Reporter {
     }
 
     /// Takes in which tasks are unknown here.
-    pub fn note_unknown(&mut self, mut unknown: Vec<TaskId>) {
-        unknown.sort_unstable();
-        unknown.dedup();
+    pub fn note_unknown(&mut self, unknown: BTreeMap<TaskId, String>) {
         self.unknown_changed |= unknown != self.unknown;
         self.unknown = unknown;
     }
 
-    /// Takes in whether the Engine answers.
+    /// Records the Engine's state. Nothing replaces [`EngineWord::HostShutdown`].
     pub fn note_engine(&mut self, word: EngineWord) {
-        if self.shutting_down {
+        if self.engine == Some(EngineWord::HostShutdown) {
             return;
         }
         self.engine_changed |= self.engine.as_ref() != Some(&word);
         self.engine = Some(word);
-    }
-
-    /// Reports that the host is shutting down. Later changes of the Engine's state do not replace this report.
-    pub fn note_host_shutdown(&mut self) {
-        self.note_engine(EngineWord::Silent(HOST_SHUTDOWN.to_owned()));
-        self.shutting_down = true;
     }
 
     /// The whole account that opens a session; from here on only changes go up.
@@ -143,20 +135,23 @@ mod tests {
     fn a_session_opens_with_the_whole_account() {
         let mut reporter = Reporter::default();
         reporter.note(task_id(1), &status(TaskState::Running));
-        reporter.note_unknown(vec![task_id(5)]);
+        reporter.note_unknown([(task_id(5), "web.1".to_owned())].into());
         reporter.note_engine(EngineWord::Answers);
         while reporter.take_next().is_some() {}
         assert_eq!(reporter.open().len(), 1);
         assert_eq!(reporter.take_next(), Some(Report::Engine(EngineWord::Answers)));
-        assert_eq!(reporter.take_next(), Some(Report::Unknown(vec![task_id(5)])));
+        assert_eq!(
+            reporter.take_next(),
+            Some(Report::Unknown([(task_id(5), "web.1".to_owned())].into()))
+        );
         assert_eq!(reporter.take_next(), None);
     }
 
     #[test]
     fn a_host_shutdown_is_reported_in_every_session_while_the_engine_still_responds() {
         let mut reporter = Reporter::default();
-        let shutdown = Report::Engine(EngineWord::Silent(super::HOST_SHUTDOWN.to_owned()));
-        reporter.note_host_shutdown();
+        let shutdown = Report::Engine(EngineWord::HostShutdown);
+        reporter.note_engine(EngineWord::HostShutdown);
         reporter.note_engine(EngineWord::Answers);
         assert_eq!(reporter.take_next(), Some(shutdown.clone()));
         reporter.open();
@@ -166,9 +161,9 @@ mod tests {
     #[test]
     fn the_last_unknown_task_is_taken_back() {
         let mut reporter = Reporter::default();
-        reporter.note_unknown(vec![task_id(5)]);
+        reporter.note_unknown([(task_id(5), "web.1".to_owned())].into());
         reporter.take_next();
-        reporter.note_unknown(vec![]);
-        assert_eq!(reporter.take_next(), Some(Report::Unknown(vec![])));
+        reporter.note_unknown([].into());
+        assert_eq!(reporter.take_next(), Some(Report::Unknown([].into())));
     }
 }

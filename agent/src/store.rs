@@ -8,13 +8,15 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use shoal_proto::id::TaskId;
+use shoal_proto::level::{self, Layout};
 
 use crate::assignments::Assignments;
 use crate::atomic_file;
 use crate::task::Record;
 
-/// Format this program writes, and the newest it reads.
-pub const FORMAT: u32 = 1;
+/// The newest format that this program reads. A file's format is the lowest level that can hold its content, so an older agent
+/// opens the file exactly when it understands all of it.
+pub const FORMAT: u32 = level::CURRENT;
 const FILE: &str = "agent.state";
 
 /// Why the state could not be read or written.
@@ -125,11 +127,15 @@ impl Store {
     /// # Errors
     /// When the file system says no; the former content stays.
     pub fn save(&self, saved: &Saved) -> Result<(), StoreError> {
-        let bytes = rmp_serde::to_vec_named(&Outgoing {
-            format: FORMAT,
-            saved,
-        })
-        .expect("plain records are msgpack");
+        let encode = |format| {
+            let mut bytes = Vec::new();
+            level::encode(&mut bytes, format, Layout::Named, &Outgoing { format, saved })
+                .map(|()| bytes)
+                .ok()
+        };
+        let bytes = (level::FIRST..=FORMAT)
+            .find_map(encode)
+            .expect("the current level holds every record");
         atomic_file::replace(&self.path, &bytes).map_err(|error| self.failed(error))
     }
 
@@ -210,9 +216,28 @@ mod tests {
         let error = Store::new(dir.path()).load().unwrap_err();
         assert!(matches!(error, StoreError::Newer { found: 9, .. }));
         assert!(
-            error.to_string().contains("format 9") && error.to_string().contains("up to 1"),
+            error.to_string().contains("format 9") && error.to_string().contains("up to 2"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn the_format_rises_only_for_a_task_that_an_older_agent_would_misread() {
+        let dir = tempfile::tempdir().unwrap();
+        let format_of = |saved: &Saved| {
+            Store::new(dir.path()).save(saved).unwrap();
+            rmp_serde::from_slice::<super::Header>(&std::fs::read(dir.path().join(FILE)).unwrap())
+                .unwrap()
+                .format
+        };
+        let mut saved = saved();
+        assert_eq!(format_of(&saved), 1);
+        let task = saved.assignments.tasks.get_mut(&task_id(1)).unwrap();
+        std::sync::Arc::make_mut(&mut task.template)
+            .container
+            .engine
+            .domain_name = "example.com".to_owned();
+        assert_eq!(format_of(&saved), 2);
     }
 
     #[test]

@@ -108,18 +108,25 @@ pub struct World {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted<'a> {
     /// As assigned; whether the task whose place it inherits is out of the way.
-    Assigned(&'a Assigned, Predecessor),
+    Assigned(&'a Assigned, Predecessor<'a>),
     /// The managers said it is to go.
     Gone,
 }
 
 /// Whether a task's place is free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Predecessor {
+pub enum Predecessor<'a> {
     /// There is none, or its container is gone.
     Gone,
     /// Its container is still there.
     Present(TaskId),
+    /// A container that is in no assignment runs with one of the task's volumes. This happens after a restore.
+    HoldsVolume {
+        /// The container's name.
+        container: &'a str,
+        /// The volume's name.
+        volume: &'a str,
+    },
 }
 
 impl Record {
@@ -302,7 +309,7 @@ impl Record {
     fn toward_running(
         &mut self,
         assigned: &Assigned,
-        predecessor: Predecessor,
+        predecessor: Predecessor<'_>,
         container: Option<&Observed>,
         world: &World,
     ) -> Option<Action> {
@@ -352,7 +359,7 @@ impl Record {
     fn when_ready(
         &mut self,
         assigned: &Assigned,
-        predecessor: Predecessor,
+        predecessor: Predecessor<'_>,
         container: &str,
         world: &World,
     ) -> Option<Action> {
@@ -365,12 +372,16 @@ impl Record {
             self.go(TaskState::Ready, "", world.now);
             return None;
         }
-        if let Predecessor::Present(task) = predecessor {
-            self.go(
-                TaskState::Ready,
-                &format!("waits for the container of task {task} to be gone"),
-                world.now,
-            );
+        let waiting = match predecessor {
+            Predecessor::Gone => None,
+            Predecessor::Present(task) => Some(format!("waits for the container of task {task} to be gone")),
+            Predecessor::HoldsVolume { container, volume } => Some(format!(
+                "waits for volume {volume}, which container {container} uses; the managers do not know that container, and \
+                 `shoal cluster purge` removes it"
+            )),
+        };
+        if let Some(message) = waiting {
+            self.go(TaskState::Ready, &message, world.now);
             return None;
         }
         self.go(TaskState::Starting, "", world.now);

@@ -61,6 +61,7 @@ pub(crate) fn assigned(n: u64, desired: DesiredState) -> Assigned {
         revision_number: 1,
         contents: BTreeMap::new(),
         templates: Default::default(),
+        required_volumes: Vec::new(),
         credential: None,
         default_log: None,
         spares: Vec::new(),

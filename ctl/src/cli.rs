@@ -5,7 +5,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use crate::client::{ContentKind, Freshness};
 use crate::command::{
     cluster, completion, content, context, events, exec, network, node, rebalance, registry, run, service,
-    simulate, stack, top, volume, why,
+    simulate, stack, top, version, volume, why,
 };
 use crate::exit::{Ends, Exit};
 use crate::session::Session;
@@ -37,7 +37,7 @@ pub struct Cli {
 /// What a command is about.
 #[derive(Debug, Subcommand)]
 pub enum Noun {
-    /// The cluster as a whole: status, join tokens
+    /// The cluster as a whole: status, join tokens, upgrades, backups
     #[command(subcommand)]
     Cluster(cluster::Command),
     /// Nodes of the cluster
@@ -88,6 +88,8 @@ pub enum Noun {
     /// Clusters this workstation knows
     #[command(subcommand)]
     Context(context::Command),
+    /// Print the versions of this client and of the managers
+    Version(version::VersionArgs),
     /// Print the script that completes words, and names of the cluster, in a shell
     #[command(after_help = completion::HELP)]
     Completion(completion::CompletionArgs),
@@ -109,8 +111,7 @@ impl Cli {
     /// What stopped it; [`crate::exit::of`] says the exit code.
     pub async fn run(self) -> anyhow::Result<Exit> {
         if self.stale && !self.noun.only_reads() {
-            let message =
-                "--stale is for commands that only read: status, ls, ps, inspect, services, history, why";
+            let message = "--stale is for commands that only read: status, ls, ps, inspect, services, history, why, version";
             return Err(Ends::with(Exit::Usage, message));
         }
         let freshness = if self.stale {
@@ -141,6 +142,7 @@ impl Cli {
             Noun::Volume(command) => command.run(&session).await,
             Noun::Registry(command) => command.run(&session).await,
             Noun::Context(command) => command.run().await,
+            Noun::Version(args) => version::run(&session, &args).await,
             Noun::Completion(args) => Ok(completion::script(&args)),
             Noun::Complete(args) => Ok(completion::candidates(Self::command(), session.host, args).await),
         }
@@ -184,7 +186,7 @@ impl Noun {
                 )
             }
             Self::Volume(command) => matches!(command, volume::Command::Ls(_) | volume::Command::Inspect(_)),
-            Self::Why(_) => true,
+            Self::Why(_) | Self::Version(_) => true,
             Self::Exec(_)
             | Self::Top(_)
             | Self::Run(_)

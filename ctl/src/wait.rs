@@ -154,6 +154,13 @@ pub async fn until_carried_out<F>(
 where
     F: AsyncFn(&mut Cluster) -> bool,
 {
+    if cluster.is_paused() && !goals.is_empty() {
+        let message = "the change is saved, but scheduling is paused after a restore; it takes effect after `shoal cluster resume`";
+        if !args.detach {
+            return Err(Ends::with(Exit::TimedOut, message));
+        }
+        anstream::eprintln!("warning: {message}");
+    }
     if args.detach || goals.is_empty() {
         return Ok(Exit::Done);
     }

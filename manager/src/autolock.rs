@@ -21,7 +21,10 @@ use crate::raft::{Keyring, RaftHandle, SealError};
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The keys in a locked directory: this manager's certificate is for one of them.
-pub(crate) fn private_keys(state_dir: &Path, unlock: &UnlockKey) -> Result<Vec<PrivateKey>, SealError> {
+///
+/// # Errors
+/// When the unlock key is wrong, or the key ring is damaged.
+pub fn private_keys(state_dir: &Path, unlock: &UnlockKey) -> Result<Vec<PrivateKey>, SealError> {
     let keyring = Keyring::open(state_dir, Some(unlock.clone()))?;
     keys_in(keyring.deposit()).map_err(|error| SealError::BadKey {
         path: state_dir.to_owned(),

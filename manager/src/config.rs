@@ -20,7 +20,7 @@ pub struct Cli {
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the daemon; without an identity it waits for `init` or `join`
+    /// Run the daemon; without an identity it waits for `init`, `join` or `restore`
     Run(RunArgs),
     /// Found a cluster with this host as its first manager
     Init(InitArgs),
@@ -32,6 +32,12 @@ pub enum Command {
     Unlock(SocketArgs),
     /// Go on alone after the majority of managers is lost for good; without --force, say what would happen
     Recover(RecoverArgs),
+    /// Start a lost cluster again from a backup, with this host as its only manager
+    #[command(
+        after_help = "The cluster starts with scheduling paused. The command prints the next steps.\n\n\
+        Examples:\n  shoal-manager restore --dry-run cluster.age\n  shoal-manager restore --identity backup.key cluster.age"
+    )]
+    Restore(RestoreArgs),
     /// Say what the daemon on this host is and waits for
     Status(SocketArgs),
 }
@@ -174,6 +180,28 @@ pub struct RecoverArgs {
     /// Demote all other managers, and give up what only they knew
     #[arg(long)]
     pub force: bool,
+    /// The daemon's own socket
+    #[command(flatten)]
+    pub socket: SocketArgs,
+}
+
+/// Arguments of `restore`.
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// A file that `shoal cluster backup` wrote
+    pub file: PathBuf,
+    /// Read the passphrase from the first line of this file, instead of asking for it
+    #[arg(long, value_name = "FILE")]
+    pub passphrase_file: Option<PathBuf>,
+    /// File with the age private key, for a backup that is encrypted to a public key
+    #[arg(short, long, value_name = "FILE", conflicts_with = "passphrase_file")]
+    pub identity: Option<PathBuf>,
+    /// Address or interface by which the others reach this host
+    #[arg(long, value_name = "ADDR|IFACE")]
+    pub advertise: Option<String>,
+    /// Check the backup and this host, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
     /// The daemon's own socket
     #[command(flatten)]
     pub socket: SocketArgs,

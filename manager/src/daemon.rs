@@ -13,7 +13,7 @@ use shoal_daemon::kind::Kind;
 use shoal_daemon::local::{LocalService, Orders};
 use shoal_daemon::order::{
     Answer, Before, DaemonState, FormerMembership, InitOrder, JoinOrder, LeaveOrder, Order, Outcome, Phase,
-    answer_with, refuse,
+    RestoreOrder, Restored, answer_with, refuse,
 };
 use shoal_daemon::program::{Exit, Fatal, notify_ready};
 use shoal_daemon::socket::Socket;
@@ -33,6 +33,7 @@ use crate::identity::{Founded, IdentityError};
 use crate::manager::{Manager, ManagerConfig, StartError};
 use crate::member::{self, Ended};
 use crate::raft::{Keyring, SealError};
+use crate::restore;
 
 const LOCKED: &str = "this manager is locked: run `shoal-manager unlock`";
 
@@ -234,6 +235,7 @@ impl Daemon {
         match (order, self.is_locked()) {
             (Order::Init(order, answer), false) => return self.founded(order, answer).await,
             (Order::Join(order, answer), false) => return self.joined(order, answer).await,
+            (Order::Restore(order, answer), false) => return self.restored(order, answer).await,
             (order, false) => order.refuse("this manager belongs to no cluster"),
             (Order::Unlock(key, answer), true) => return self.resumed(Some(key), answer),
             (Order::Leave(LeaveOrder::Forced, answer), true) => {
@@ -328,6 +330,27 @@ impl Daemon {
                 was.cluster
             ))),
             _ => Ok(()),
+        }
+    }
+
+    async fn restored(&self, order: RestoreOrder, answer: Answer<Restored>) -> Option<Begin> {
+        let restoring = async {
+            let address = self.advertise(order.advertise.as_deref())?.to_string();
+            restore::restore(&self.home, &self.args.state_dir(), address, order).await
+        };
+        match restoring.await {
+            Ok((restored, member)) => {
+                answer_with(answer, Ok(restored));
+                member.map(|member| Begin::Resume {
+                    member: Box::new(member),
+                    unlock: None,
+                    answer: None,
+                })
+            }
+            Err(error) => {
+                refuse(answer, &format!("{error:#}"));
+                None
+            }
         }
     }
 

@@ -374,3 +374,70 @@ async fn a_manager_demoted_a_moment_ago_joins_again_before_it_has_noticed() {
     daemon.stop().await;
     house.manager.stop().await;
 }
+
+#[tokio::test]
+async fn a_request_with_an_unknown_field_is_refused() {
+    /// A `ListRequest` of a later release.
+    #[derive(Clone, PartialEq, prost::Message)]
+    struct NewerRequest {
+        #[prost(bool, tag = "99")]
+        option: bool,
+    }
+    let place = tempfile::tempdir().unwrap();
+    let daemon = Running::start(&args(&place));
+    daemon.init().await.unwrap();
+    let mut client = tonic::client::Grpc::new(dial_local(&daemon.args.socket.socket).await.unwrap());
+    client.ready().await.unwrap();
+    let (request, path) = (
+        NewerRequest { option: true },
+        "/shoal.v1.Control/ListServices".parse().unwrap(),
+    );
+    let codec = tonic_prost::ProstCodec::<_, wire::ListServicesResponse>::default();
+    let refused = client
+        .unary(tonic::Request::new(request), path, codec)
+        .await
+        .unwrap_err();
+    assert_eq!(refused.code(), Code::InvalidArgument);
+    assert!(
+        refused.message().contains("ListRequest has the field 99"),
+        "{refused}"
+    );
+    daemon.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_restores_on_another_host_paused_and_survives_a_restart() {
+    let (lost, place) = (House::found().await, tempfile::tempdir().unwrap());
+    let state = lost.manager.machine.state();
+    let restore = |dry_run| wire::RestoreRequest {
+        snapshot: state.to_snapshot().unwrap(),
+        dry_run,
+        ..Default::default()
+    };
+    let daemon = Running::start(&args(&place));
+    daemon.client().await.restore(restore(true)).await.unwrap();
+    assert_eq!(std::fs::read_dir(daemon.args.state_dir()).unwrap().count(), 0);
+    daemon.client().await.restore(restore(false)).await.unwrap();
+    daemon.until("running").await;
+    let refused = daemon.client().await.restore(restore(false)).await.unwrap_err();
+    assert!(
+        refused.message().contains("this host is a manager of cluster"),
+        "{refused}"
+    );
+
+    let arguments = daemon.args.clone();
+    daemon.stop().await;
+    let daemon = Running::start(&arguments);
+    daemon.until("running").await;
+    let mut control = ControlClient::new(dial_local(&arguments.socket.socket).await.unwrap());
+    let status = control
+        .get_cluster_status(wire::GetClusterStatusRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(status.cluster_id, state.cluster().unwrap().id.to_string());
+    assert_eq!((status.managers.len(), status.nodes_total), (1, 2));
+    assert_eq!(status.managers[0].addr, arguments.listen.to_string());
+    assert!(status.paused.is_some());
+    daemon.stop().await;
+}

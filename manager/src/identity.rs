@@ -17,9 +17,7 @@ use shoal_proto::identity::{
     Credentials, CredentialsError, Identity, JoinError, KeyError, LiveCredentials, PrivateKey, Subject,
 };
 use shoal_proto::network::Network;
-use shoal_proto::node::{
-    ManagerMembership, Node, NodeDescription, NodeKeys, NodePlan, NodeStatus, Role as NodeRole,
-};
+use shoal_proto::node::{ManagerMembership, Node, NodeDescription, NodePlan, NodeStatus, Role as NodeRole};
 use shoal_proto::object::Meta;
 use tokio_util::sync::CancellationToken;
 
@@ -80,7 +78,9 @@ impl Founded {
         record.spec = order.spec.clone();
         let lifetime_ms = record.spec.certificate_lifetime_ms;
         let certificate = authority.sign(&public, &identity, now, lifetime_ms)?;
-        let node = first_node(home, node, order, public.digest());
+        let mut node = first_node(home, node);
+        node.plan.labels = order.labels.clone();
+        node.plan.keys.manager = Some(public.digest());
         let credentials = Credentials::new(authority.root().clone(), certificate, key)?;
         Ok(Self {
             credentials,
@@ -119,7 +119,8 @@ impl Founded {
     }
 }
 
-fn first_node(home: &Home, id: NodeId, order: &InitOrder, key: Digest) -> Node {
+/// The node of a cluster's first manager on this host, without its key.
+pub(crate) fn first_node(home: &Home, id: NodeId) -> Node {
     let description = NodeDescription {
         hostname: home.hostname.clone(),
         machine: home.machine.unwrap_or_default(),
@@ -131,11 +132,6 @@ fn first_node(home: &Home, id: NodeId, order: &InitOrder, key: Digest) -> Node {
         plan: NodePlan {
             desired_role: NodeRole::Manager,
             role: NodeRole::Manager,
-            labels: order.labels.clone(),
-            keys: NodeKeys {
-                manager: Some(key),
-                ..NodeKeys::default()
-            },
             ..NodePlan::default()
         },
         status: NodeStatus {

@@ -72,7 +72,9 @@ async fn look(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result
     for node in state.nodes() {
         failed.extend(look_at_node(leader, raft, state, node).await.err());
     }
-    failed.extend(follow_stacks(leader, raft, state).await.err());
+    if !state.is_paused() {
+        failed.extend(follow_stacks(leader, raft, state).await.err());
+    }
     failed.extend(rotate_root(leader, raft, state).await.err());
     failed.extend(clear_away(leader, raft, state).await.err());
     if failed.is_empty() {
@@ -226,8 +228,8 @@ async fn propose(
         action,
         ..Cause::default()
     };
-    let entry = Proposal::new(leader.now(), cause, vec![group])
-        .to_bytes()
+    let entry = leader
+        .encode(&mut Proposal::new(leader.now(), cause, vec![group]))
         .map_err(|error| error.to_string())?;
     // A conflict is no error: the next look sees what changed.
     raft.propose(entry)

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use shoal_core::dispatcher::seen::Seen;
-use shoal_core::state::{Group, Proposal, State};
+use shoal_core::state::{EncodeError, Group, Proposal, State};
 use shoal_core::step::Step;
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
@@ -71,6 +71,11 @@ impl LeaderHandle {
             Some(term) => term.clock.now(),
             None => ClusterClock::start(self.0.machine.state().newest_time()).now(),
         }
+    }
+
+    /// Encodes a proposal at the cluster's level.
+    pub(crate) fn encode(&self, proposal: &mut Proposal) -> Result<Vec<u8>, EncodeError> {
+        self.0.machine.state().encode_entry(proposal)
     }
 
     /// The term in which this manager leads and may decide; none while it does not.
@@ -209,10 +214,13 @@ async fn carry_out(handle: &LeaderHandle, raft: &RaftHandle, groups: Vec<Group>)
     for chunk in chunks(groups) {
         let mut waiting = vec![chunk];
         while let Some(chunk) = waiting.pop() {
-            let proposal = Proposal::new(handle.now(), cause.clone(), chunk);
-            let Ok(entry) = proposal.to_bytes() else {
-                halve(proposal.groups, &mut waiting);
-                continue;
+            let mut proposal = Proposal::new(handle.now(), cause.clone(), chunk);
+            let entry = match handle.encode(&mut proposal) {
+                Ok(entry) => entry,
+                Err(error) => {
+                    halve(proposal.groups, &mut waiting, &error);
+                    continue;
+                }
             };
             let (_, answer) = raft.propose(entry).await?;
             log_conflicts(&answer);
@@ -221,10 +229,10 @@ async fn carry_out(handle: &LeaderHandle, raft: &RaftHandle, groups: Vec<Group>)
     Ok(())
 }
 
-/// Splits a chunk that is too large for an entry. A single group that is too large cannot be written at all.
-fn halve(mut groups: Vec<Group>, waiting: &mut Vec<Vec<Group>>) {
+/// Splits a chunk that cannot be encoded, so that only the group at fault is dropped.
+fn halve(mut groups: Vec<Group>, waiting: &mut Vec<Vec<Group>>, error: &EncodeError) {
     if groups.len() <= CHUNK_GROUPS_MIN {
-        tracing::error!("a decision is larger than an entry may be and is not carried out: {groups:?}");
+        tracing::error!(%error, "a decision cannot be written to the log: {groups:?}");
         return;
     }
     let second = groups.split_off(groups.len() / 2);

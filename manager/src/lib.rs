@@ -2,7 +2,7 @@
 
 pub mod addresses;
 pub mod api;
-mod autolock;
+pub mod autolock;
 pub mod ca;
 pub mod clock;
 pub mod config;
@@ -20,6 +20,7 @@ pub mod peers;
 mod place;
 pub mod raft;
 mod recovery;
+mod restore;
 mod watchman;
 
 #[cfg(test)]

@@ -8,10 +8,13 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use shoal_daemon::args::label_map;
 use shoal_daemon::kind::Kind;
 use shoal_daemon::local_client::{CallError, DaemonClient, InitWish, JoinWish};
-use shoal_daemon::order::{LeaveOrder, Phase, RecoverOrder};
+use shoal_daemon::order::{LeaveOrder, Phase, RecoverOrder, RestoreOrder};
 use shoal_daemon::program::{exit_code, log_to_stderr, stopped_by_signal, warn};
-use shoal_manager::config::{Cli, Command, InitArgs, JoinArgs, LeaveArgs, RecoverArgs, RunArgs, SocketArgs};
+use shoal_manager::config::{
+    Cli, Command, InitArgs, JoinArgs, LeaveArgs, RecoverArgs, RestoreArgs, RunArgs, SocketArgs,
+};
 use shoal_manager::{daemon, overlay};
+use shoal_proto::cluster_backup::{self, KeyFiles};
 
 /// A state is made of very many small objects, which are copied and let go with every change.
 #[global_allocator]
@@ -37,6 +40,7 @@ async fn carry_out(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Leave(args) => leave(args).await,
         Command::Unlock(args) => unlock(&args).await,
         Command::Recover(args) => recover(args).await,
+        Command::Restore(args) => restore(args).await,
         Command::Status(args) => status(&args).await,
     }
 }
@@ -124,7 +128,7 @@ async fn leave(args: LeaveArgs) -> anyhow::Result<ExitCode> {
         LeaveOrder::Orderly
     };
     daemon.leave(how).await?;
-    println!("this host is a manager no more; the daemon waits for `init` or `join`");
+    println!("this host is a manager no more; the daemon waits for `init`, `join` or `restore`");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -134,13 +138,13 @@ async fn unlock(args: &SocketArgs) -> anyhow::Result<ExitCode> {
         println!("this manager is not locked");
         return Ok(ExitCode::SUCCESS);
     }
-    daemon.unlock(read_key()?).await?;
+    daemon.unlock(read_secret("Unlock key")?).await?;
     println!("this manager is unlocked");
     Ok(ExitCode::SUCCESS)
 }
 
 /// One line of standard input; a terminal asks for it and does not show it.
-fn read_key() -> std::io::Result<String> {
+fn read_secret(prompt: &str) -> std::io::Result<String> {
     let (input, mut key) = (std::io::stdin(), String::new());
     let Ok(usual) = tcgetattr(&input) else {
         return input.read_line(&mut key).map(|_| key);
@@ -148,7 +152,7 @@ fn read_key() -> std::io::Result<String> {
     let mut silent = usual.clone();
     silent.local_modes = (usual.local_modes - LocalModes::ECHO) | LocalModes::ECHONL;
     tcsetattr(&input, OptionalActions::Now, &silent)?;
-    eprint!("Unlock key: ");
+    eprint!("{prompt}: ");
     let read = input.read_line(&mut key);
     tcsetattr(&input, OptionalActions::Now, &usual)?;
     read.map(|_| key)
@@ -164,6 +168,54 @@ async fn recover(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     println!("recovered: this host is the only manager now");
     println!(
         "next: `shoal cluster status`; `shoal node rm --force` what is lost; `shoal node promote` others"
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn restore(args: RestoreArgs) -> anyhow::Result<ExitCode> {
+    let mut daemon = connect(&args.socket).await?;
+    let keys = KeyFiles {
+        passphrase: args.passphrase_file.as_deref(),
+        identity: args.identity.as_deref(),
+    };
+    let mut snapshot = Vec::new();
+    let manifest = cluster_backup::read(&args.file, keys, || read_secret("Passphrase"), &mut snapshot)?;
+    let order = RestoreOrder {
+        snapshot,
+        backup_at: manifest.created_at,
+        advertise: args.advertise,
+        dry_run: args.dry_run,
+    };
+    let restored = daemon.restore(order).await?;
+    println!("{manifest}");
+    warn(&restored.warnings);
+    if args.dry_run {
+        println!(
+            "Dry run: nothing was changed. This host would become the only manager, at {}.",
+            restored.address
+        );
+        return Ok(ExitCode::SUCCESS);
+    }
+    DaemonClient::wait_until_running(Kind::Manager, &args.socket.socket).await?;
+    let (address, token) = (restored.address, restored.token);
+    println!(
+        "The cluster is restored, and scheduling is paused. This host is its only manager.
+
+1. On every surviving node, run this. The node keeps its containers.
+     shoal-agent reconnect {address} --token {token}
+2. Review where the nodes differ from the backup:
+     shoal cluster status
+3. Start scheduling:
+     shoal cluster resume"
+    );
+    eprintln!(
+        "
+warning: every change after the backup is lost, including node removals and revoked tokens and certificates. When all nodes
+have reconnected, remove such nodes again and rotate the credentials:
+     shoal cluster join-token --rotate worker
+     shoal cluster join-token --rotate manager
+     shoal cluster join-token --rotate operator
+     shoal cluster ca --rotate"
     );
     Ok(ExitCode::SUCCESS)
 }

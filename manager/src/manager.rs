@@ -284,8 +284,10 @@ impl Manager {
             ..Cause::default()
         };
         let group = founded.first_group(self.raft.id(), advertise);
-        let bytes = Proposal::new(now, cause, vec![group])
-            .to_bytes()
+        let bytes = self
+            .machine
+            .state()
+            .encode_entry(&mut Proposal::new(now, cause, vec![group]))
             .map_err(|error| StartError::FirstEntry(error.to_string()))?;
         let (_, reply) = self.raft.propose(bytes).await?;
         let reply: Reply =

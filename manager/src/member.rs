@@ -384,6 +384,19 @@ async fn carry_out(daemon: &Daemon, manager: &Manager, order: Order) -> Option<E
                 None
             }
         },
+        Order::Restore(_, answer) => {
+            let message = format!(
+                "this host is a manager of cluster {}: restore on a new host, or delete this manager's state first with \
+                 `shoal-manager leave --force`",
+                here.cluster
+            );
+            refuse(answer, &message);
+            None
+        }
+        Order::Reconnect(_, answer) => {
+            refuse(answer, "only an agent reconnects: run `shoal-agent reconnect`");
+            None
+        }
         Order::Leave(LeaveOrder::Forced, answer) => Some(Ended::Left(answer)),
         Order::Leave(LeaveOrder::Orderly, answer) => match leave(manager).await {
             Ok(()) => Some(Ended::Left(answer)),

@@ -21,7 +21,7 @@ pub struct Cluster {
     pub meta: Meta,
     /// Raised when the cluster is restored or recovered; agents obey the highest they saw.
     pub incarnation: u64,
-    /// Newest format anything may be written in: raised when all managers announce it.
+    /// Limits what managers may write: see [`crate::level`]. `shoal cluster upgrade --finish` raises it.
     pub level: u32,
     /// Rules an operator may change.
     pub spec: ClusterSpec,
@@ -50,6 +50,9 @@ pub struct Cluster {
     /// The operators whom the last rotation of the root shut out.
     #[serde(default)]
     pub shut_out: Option<ShutOut>,
+    /// The last restore from a backup, if there was one.
+    #[serde(default)]
+    pub restore: Option<Restore>,
 }
 
 impl Cluster {
@@ -72,6 +75,7 @@ impl Cluster {
             autolock: Autolock::default(),
             recovery: None,
             shut_out: None,
+            restore: None,
         }
     }
 
@@ -129,6 +133,17 @@ pub enum Recovery {
     },
     /// An operator said that such tasks go.
     Purged,
+}
+
+/// Describes the restore of a cluster from a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    /// When the backup was taken.
+    pub backup_at: Timestamp,
+    /// When it was restored.
+    pub restored_at: Timestamp,
+    /// Whether scheduling still waits for `shoal cluster resume`.
+    pub paused: bool,
 }
 
 /// Removed nodes remembered by name. A forgotten one is still refused: it is not in the state.

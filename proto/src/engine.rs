@@ -40,6 +40,9 @@ pub struct EngineOptions {
     pub runtime: String,
     /// Notes for that program.
     pub annotations: BTreeMap<String, String>,
+    /// The container's domain name, if the service sets no host name. Otherwise it is part of the host name.
+    #[serde(default)]
+    pub domain_name: String,
 }
 
 /// Whose of something a container sees.

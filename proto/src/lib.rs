@@ -15,6 +15,7 @@ pub mod generic;
 pub mod hook;
 pub mod id;
 pub mod job;
+pub mod level;
 pub mod limits;
 pub mod nearest;
 pub mod network;
@@ -40,6 +41,8 @@ pub mod usage;
 pub mod view;
 pub mod volume;
 
+#[cfg(feature = "backup")]
+pub mod cluster_backup;
 #[cfg(feature = "tls")]
 pub mod identity;
 #[cfg(feature = "wire")]

@@ -126,8 +126,7 @@ pub struct NodeStatus {
     pub description: Option<NodeDescription>,
 }
 
-/// The message with which an agent reports its Engine as unavailable when the host shuts down. The leader then marks the
-/// node down at once. Agents and managers of different releases compare this text, so it must not change.
+/// Why a node is down and its tasks stop, when its host shuts down in order.
 pub const HOST_SHUTDOWN: &str = "the host is shutting down";
 
 /// Routes that a node reports: an agent that has more reports the widest.
@@ -188,6 +187,24 @@ pub struct NodeDescription {
     /// something keeps it.
     #[serde(default)]
     pub generic: Option<Things>,
+    /// The newest level that the agent supports. It is zero for a 0.1.0 agent, and while the cluster is at level 1.
+    #[serde(default)]
+    pub level: u32,
+    /// Problems of the node's network that its agent cannot repair. Its tasks may be unreachable.
+    #[serde(default)]
+    pub network_problems: Vec<String>,
+}
+
+impl NodeDescription {
+    /// The part of the description that a cluster at `level` can store.
+    #[must_use]
+    pub fn for_level(mut self, level: u32) -> Self {
+        if level < 2 {
+            self.level = 0;
+            self.network_problems.clear();
+        }
+        self
+    }
 }
 
 impl Node {

@@ -97,6 +97,8 @@ pub enum Reason {
         /// How many must.
         wanted: u64,
     },
+    /// The task stops so that the volume with this name can move to another node.
+    VolumeMoving(String),
 }
 
 /// Which half of a network's addresses.
@@ -184,6 +186,13 @@ pub enum Obstacle {
         /// By how many they may be.
         limit: u64,
     },
+    /// The node's agent does not understand all of the task's spec.
+    AgentTooOld {
+        /// The level that the spec needs.
+        level: u32,
+    },
+    /// The task needs the volume with this name, which is being moved.
+    VolumeMoving(String),
 }
 
 impl fmt::Display for Obstacle {
@@ -210,6 +219,8 @@ impl fmt::Display for Obstacle {
             Self::VolumeElsewhere { volume, node } => write!(f, "volume {volume} is on node {node}"),
             Self::Plugin(name) => write!(f, "plugin {name} missing"),
             Self::NoAgent => write!(f, "no agent"),
+            Self::AgentTooOld { level } => write!(f, "agent older than level {level}"),
+            Self::VolumeMoving(volume) => write!(f, "volume {volume} is being moved"),
             Self::Things { kind, missing } => write!(f, "{missing} {kind} missing"),
             Self::Skew { value, ahead, limit } => {
                 write!(f, "{value:?} would be {ahead} tasks ahead, max_skew is {limit}")
@@ -282,6 +293,7 @@ impl fmt::Display for Reason {
             Self::Updated => write!(f, "replaced by a newer revision"),
             Self::ScaledDown => write!(f, "service was scaled down"),
             Self::ServiceRemoved => write!(f, "service was removed"),
+            Self::VolumeMoving(volume) => write!(f, "stopped to move volume {volume}"),
             Self::Superseded(task) => write!(f, "superseded by task {task}"),
             Self::TooManyFailures { failed, total, last } => {
                 write!(f, "{failed} of {total} slots failed: {last}")

@@ -5,9 +5,16 @@
 
 mod convert;
 mod redact;
+pub mod schema;
 
 pub use convert::Invalid;
 pub use generated::*;
+
+/// The request metadata in which a client announces the newest level that it supports.
+pub const LEVEL_METADATA: &str = "shoal-level";
+
+/// The response metadata that is present while scheduling is paused after a restore.
+pub const PAUSED_METADATA: &str = "shoal-paused";
 
 mod generated {
     #![allow(

@@ -1,6 +1,7 @@
 //! Measures Shoal beside Docker Swarm on beds of the same shape, in the same run, interleaved, and prints a table of
 //! medians and ratios. Nothing here asserts a time: machines are noisy, ratios are what is read.
 
+mod backup;
 mod commands;
 mod containers;
 mod floor;
@@ -41,6 +42,8 @@ struct Arguments {
 enum What {
     /// Throughput and requests from clients to tasks, along every path
     Paths(paths::Arguments),
+    /// Time and memory to back up and restore a large cluster; needs no bed
+    Backup,
 }
 
 fn main() -> Result<()> {
@@ -48,6 +51,7 @@ fn main() -> Result<()> {
     package::pack_release()?;
     match &arguments.what {
         Some(What::Paths(paths)) => paths::measure(paths),
+        Some(What::Backup) => backup::measure(),
         None => measure_shapes(&arguments),
     }
 }

@@ -229,6 +229,7 @@ impl Agent {
 /// What an agent says of its host.
 fn described(hostname: &str) -> NodeDescription {
     NodeDescription {
+        level: shoal_proto::level::CURRENT,
         hostname: hostname.to_owned(),
         os: "linux".to_owned(),
         arch: "x86_64".to_owned(),
@@ -358,8 +359,13 @@ impl World {
         }
         let records = &one.local.records;
         one.reporter.retain(|task| records.contains_key(task));
-        one.reporter
-            .note_unknown(decided.unknown.into_iter().map(|unknown| unknown.task).collect());
+        one.reporter.note_unknown(
+            decided
+                .unknown
+                .into_iter()
+                .map(|unknown| (unknown.task, unknown.name))
+                .collect(),
+        );
         let word = if voice {
             EngineWord::Answers
         } else {
@@ -392,9 +398,11 @@ impl World {
             };
             let up = match report {
                 Report::Tasks(tasks) => Up::Reports(session, tasks),
-                Report::Unknown(tasks) => Up::Unknown(session, tasks),
+                Report::Unknown(tasks) => Up::Unknown(session, tasks.into_keys().collect()),
                 Report::Engine(EngineWord::Answers) => Up::Engine(session, EngineVoice::Answering),
-                Report::Engine(EngineWord::Silent(_)) => Up::Engine(session, EngineVoice::Silent),
+                Report::Engine(EngineWord::Silent(_) | EngineWord::HostShutdown) => {
+                    Up::Engine(session, EngineVoice::Silent)
+                }
             };
             self.send_up(agent, up);
         }

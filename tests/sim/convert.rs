@@ -69,6 +69,7 @@ fn assigned(assignment: &Assignment) -> Assigned {
             .iter()
             .map(|content| (content.version, content.digest))
             .collect(),
+        required_volumes: assignment.required_volumes.clone(),
         templates: {
             let templates = assignment
                 .contents

@@ -388,6 +388,7 @@ fn waits(reason: &Reason) -> Option<Met> {
         | Reason::TooManyFailures { .. }
         | Reason::Operator(_)
         | Reason::Other(_)
+        | Reason::VolumeMoving(_)
         | Reason::NetworkFull { .. } => None,
     }
 }
@@ -415,6 +416,7 @@ fn stops(reason: &Reason) -> Option<Met> {
         | Reason::TooManyFailures { .. }
         | Reason::Operator(_)
         | Reason::Other(_)
+        | Reason::VolumeMoving(_)
         | Reason::NetworkFull { .. }
         | Reason::WaitsFor { .. }
         | Reason::MinAvailable { .. } => None,

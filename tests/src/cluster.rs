@@ -72,6 +72,11 @@ impl Cluster {
     /// Installs Shoal on every host of a bed; the first `managers` become managers, the first `agents` get tasks.
     pub fn form_with(bed: Bed, managers: usize, agents: usize) -> Result<Self> {
         bed.on_all(package::install_shared)?;
+        Self::of_installed(bed, managers, agents)
+    }
+
+    /// Like [`Cluster::form_with`], on hosts that already have Shoal installed.
+    pub fn of_installed(bed: Bed, managers: usize, agents: usize) -> Result<Self> {
         let cluster = Self { bed, managers };
         let first = cluster.bed.host(1);
         first.wait_sh(

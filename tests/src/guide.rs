@@ -56,7 +56,27 @@ pub fn blocks(page: &str) -> Vec<Block> {
 /// # Panics
 /// When the page has no blocks.
 pub fn run_page(bed: &Bed, name: &str) -> Result<()> {
-    let blocks = blocks(&page(name));
+    run_blocks(bed, name, &page(name))
+}
+
+/// Runs the blocks under one `##` heading of the page `name`.
+///
+/// # Panics
+/// When the page has no such section, or the section has no blocks.
+pub fn run_section(bed: &Bed, name: &str, heading: &str) -> Result<()> {
+    let page = page(name);
+    let section = page
+        .split("\n## ")
+        .find(|section| section.lines().next() == Some(heading));
+    run_blocks(
+        bed,
+        name,
+        section.unwrap_or_else(|| panic!("{name} has no section {heading}")),
+    )
+}
+
+fn run_blocks(bed: &Bed, name: &str, text: &str) -> Result<()> {
+    let blocks = blocks(text);
     assert!(!blocks.is_empty(), "{name} has no blocks");
     for Block { hosts, commands } in blocks {
         for host in hosts.into_iter().map(|number| bed.host(number)) {
@@ -65,7 +85,11 @@ pub fn run_page(bed: &Bed, name: &str) -> Result<()> {
             if !out.success() {
                 let logs = host.log_tail("shoal-manager")
                     + &host.log_tail("shoal-agent")
-                    + &bed.host(1).exec(TASKS)?.text();
+                    + &bed
+                        .host(1)
+                        .exec(TASKS)
+                        .map(|tasks| tasks.text())
+                        .unwrap_or_default();
                 let (host, code, text) = (host.name(), out.code, out.text());
                 return Err(BedError::Refused(format!(
                     "{name}, on {host}:\n{commands}\n-> {code:?}\n{text}{logs}"

@@ -291,6 +291,7 @@ impl FakeCore {
             host_ports: Vec::new(),
             pid: None,
             way_out: WayOut::Unknown,
+            volumes: plan.volumes.iter().map(|volume| volume.name.clone()).collect(),
         };
         self.calls.push(format!("create {}", plan.name));
         self.changed.insert(id.clone());

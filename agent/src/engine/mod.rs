@@ -219,6 +219,8 @@ pub struct Observed {
     pub pid: Option<u32>,
     /// Its default route, by its own namespace.
     pub way_out: WayOut,
+    /// The names of the volumes that it mounts.
+    pub volumes: Vec<String>,
 }
 
 /// One line of the list by label: enough to see whether an inspection is worth it.

@@ -46,6 +46,8 @@ pub struct NodeNetwork {
 pub struct Told {
     /// All that is not as it should be: ports that are not ours, steps that the kernel refused, firewalls in the way.
     pub problems: Vec<String>,
+    /// The problems that can cut the node's tasks off: the kernel or a firewall refuses a change.
+    pub outages: Vec<String>,
     /// What this host cannot do and only some networks need.
     pub lacks: Vec<String>,
     /// What others took away lately and was put back.
@@ -210,13 +212,17 @@ impl NodeNetwork {
     /// What is worth telling now.
     #[must_use]
     pub fn told(&self) -> Told {
-        // A copy, because a second borrow of one channel deadlocks when its sender writes between the two.
+        // Do not borrow inside the struct expression: that borrow lasts to its end, and a second borrow of the same channel
+        // deadlocks when the sender writes between the two.
         let sealed = self.sealed.borrow().clone();
+        let firewalls = self.firewalls.borrow().clone();
+        let kept = self.kept.borrow().clone();
         Told {
             problems: self.problems(),
+            outages: [kept.problems, firewalls.problems].concat(),
             lacks: self.lacks(),
-            mended: [&self.kept.borrow().mended[..], &sealed.repairs].concat(),
-            in_firewalls: self.firewalls.borrow().kept.clone(),
+            mended: [kept.mended, sealed.repairs].concat(),
+            in_firewalls: firewalls.kept,
             sealed_by: sealed.means,
         }
     }

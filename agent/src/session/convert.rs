@@ -8,8 +8,9 @@ use shoal_proto::container::LogDriver;
 use shoal_proto::digest::Digest;
 use shoal_proto::generic::Things;
 use shoal_proto::id::TaskId;
+use shoal_proto::level;
 use shoal_proto::network::Network;
-use shoal_proto::node::NodeDescription;
+use shoal_proto::node::{HOST_SHUTDOWN, NodeDescription};
 use shoal_proto::resources::Resources;
 use shoal_proto::service::TaskTemplate;
 use shoal_proto::task::{Task, TaskStatus};
@@ -52,10 +53,23 @@ pub(super) fn update(set: wire::Assignments) -> Result<Update, Invalid> {
         },
         ..Update::default()
     };
-    for (at, task) in set.tasks.into_iter().enumerate() {
-        update
-            .tasks
-            .push(assigned(task).map_err(|error| error.within(&format!("tasks[{at}]")))?);
+    for assignment in set.tasks {
+        let id = assignment
+            .task
+            .as_ref()
+            .map(|task| task.id.clone())
+            .unwrap_or_default();
+        match assigned(assignment) {
+            Ok(assigned) => update.tasks.push(assigned),
+            Err(error) => {
+                tracing::error!(task = id, %error, "cannot decode a task; rejecting it");
+                update.tasks.extend(
+                    id.parse()
+                        .ok()
+                        .map(|task| Assigned::undecodable(task, &error.to_string())),
+                );
+            }
+        }
     }
     for id in &set.removed_tasks {
         update.removed.push(parse(id, "removed_tasks")?);
@@ -100,6 +114,7 @@ fn assigned(assignment: wire::TaskAssignment) -> Result<Assigned, Invalid> {
         addresses: task.plan.addresses.into_iter().collect(),
         given: task.plan.given,
         templates: Default::default(),
+        required_volumes: assignment.required_volumes,
     };
     for content in assignment.contents {
         let version = parse(&content.version_id, "contents.version_id")?;
@@ -142,15 +157,25 @@ pub(super) fn up(report: Report, epoch: u64) -> wire::SessionUp {
     let message = match report {
         Report::Tasks(list) => Message::Reports(reports(list, epoch)),
         Report::Unknown(tasks) => Message::Unknown(wire::UnknownTasks {
-            task_ids: tasks.iter().map(ToString::to_string).collect(),
+            task_ids: tasks.keys().map(ToString::to_string).collect(),
+            container_names: tasks
+                .into_iter()
+                .map(|(task, name)| (task.to_string(), name))
+                .collect(),
         }),
         Report::Engine(EngineWord::Answers) => Message::Engine(wire::EngineReport {
             answering: true,
-            message: String::new(),
+            ..Default::default()
+        }),
+        // A manager of 0.1.0 reads this as an Engine that does not respond.
+        Report::Engine(EngineWord::HostShutdown) => Message::Engine(wire::EngineReport {
+            answering: false,
+            message: HOST_SHUTDOWN.to_owned(),
+            host_shutdown: true,
         }),
         Report::Engine(EngineWord::Silent(message)) => Message::Engine(wire::EngineReport {
-            answering: false,
             message,
+            ..Default::default()
         }),
     };
     wire::SessionUp {
@@ -188,6 +213,8 @@ pub(super) fn description(facts: &NodeFacts, machine: Option<Digest>, info: Engi
         ipv6: facts.ipv6.addresses(),
         routes: routes::of_host(&dns::reachable(RESOLV_CONF.as_ref())),
         generic: lent(facts),
+        level: level::CURRENT,
+        network_problems: Vec::new(),
     }
 }
 
@@ -233,4 +260,45 @@ fn pids() -> u64 {
         limit("/proc/sys/kernel/threads-max"),
     ];
     both.into_iter().flatten().min().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_proto::object::Meta;
+    use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
+    use shoal_proto::wire;
+
+    use crate::testing::{assigned, facts};
+
+    #[test]
+    fn one_undecodable_task_does_not_reject_the_others() {
+        let assignment = |number| {
+            let known = assigned(number, DesiredState::Running);
+            let task = Task {
+                id: known.task,
+                meta: Meta::default(),
+                plan: TaskPlan::new(known.service, known.slot, known.revision, known.desired),
+                status: TaskStatus::default(),
+            };
+            wire::TaskAssignment {
+                task: Some((&task).into()),
+                template: Some(known.template.as_ref().into()),
+                ..Default::default()
+            }
+        };
+        let mut newer = assignment(1);
+        newer.template.as_mut().unwrap().container.as_mut().unwrap().pull = 99;
+        let update = super::update(wire::Assignments {
+            cluster_id: facts().cluster.to_string(),
+            tasks: vec![newer, assignment(2)],
+            ..Default::default()
+        });
+        let states: Vec<_> = update
+            .unwrap()
+            .tasks
+            .iter()
+            .map(|task| task.status.state)
+            .collect();
+        assert_eq!(states, [TaskState::Rejected, TaskState::New]);
+    }
 }

@@ -22,11 +22,16 @@ const MANAGER_TIMEOUT_MS: u64 = 1_000;
 /// Longest wait for a first description before a session.
 const FIRST_TIMEOUT_MS: u64 = 4_000;
 
+/// The number and the length of the network problems in a description. `shoal network doctor` shows all of them.
+const PROBLEMS_MAX: usize = 3;
+const PROBLEM_CHARS_MAX: usize = 300;
+
 /// The newest description; none before the first look.
 pub(super) type Described = watch::Receiver<Option<NodeDescription>>;
 
 pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) {
     let mut info = EngineInfo::default();
+    let mut outages = Vec::new();
     let mut sealed = link.agent.sealed.clone();
     while !to.is_closed() {
         match timeout(Duration::from_millis(ENGINE_TIMEOUT_MS), link.engine.info()).await {
@@ -41,6 +46,13 @@ pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) 
             .unwrap_or(false);
         let key = sealed.borrow_and_update().key;
         now.tunnel_key = key;
+        // Only a problem that was there at the previous poll too is reported, because most are repaired at once.
+        let previous = std::mem::replace(&mut outages, link.agent.progress.borrow().network.outages.clone());
+        let lasting = outages
+            .iter()
+            .filter(|outage| previous.contains(outage))
+            .take(PROBLEMS_MAX);
+        now.network_problems = lasting.map(|outage| first_line(outage)).collect();
         to.send_if_modified(|known| {
             let changed = known.as_ref() != Some(&now);
             *known = Some(now);
@@ -53,6 +65,13 @@ pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) 
             return;
         }
     }
+}
+
+fn first_line(text: &str) -> String {
+    text.chars()
+        .take_while(|c| !c.is_control())
+        .take(PROBLEM_CHARS_MAX)
+        .collect()
 }
 
 /// Whether a manager without state waits on this host, so that the node can be promoted.

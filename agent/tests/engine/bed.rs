@@ -260,6 +260,7 @@ pub(crate) fn shell(script: &str) -> Assigned {
         revision_number: 1,
         contents: BTreeMap::new(),
         templates: Default::default(),
+        required_volumes: Vec::new(),
         credential: None,
         default_log: None,
         spares: Vec::new(),

@@ -28,7 +28,7 @@ impl Cluster {
             .map(|c| wire::BlobChunk { bytes: c.to_vec() })
             .collect();
         let answer = self
-            .call(chunks, async |c, chunks| {
+            .call_with_retries(chunks, async |c, chunks| {
                 c.upload_blob(futures::stream::iter(chunks)).await
             })
             .await?;

@@ -3,6 +3,7 @@
 //! A call that finds no leader, or whose manager went away, is asked again of another manager for as long as an election
 //! may take. Writing calls carry a request id, so that asking again never does a thing twice.
 
+mod backup;
 mod connect;
 mod content;
 pub(crate) mod diagnosis;
@@ -34,14 +35,16 @@ pub use names::{Name, Named};
 pub use node::{NodeUpdate, TokenKind};
 pub use rows::{
     ClusterStatus, ContentKind, ContentRow, ContentUser, Created, Holds, JoinToken, ManagerRow, NetworkRow,
-    NodeRow, RegistryRow, ServiceDetail, ServiceRow, StackRow, TaskRow,
+    NodeRow, PausedRestore, RegistryRow, ServiceDetail, ServiceRow, StackRow, TaskRow,
 };
 pub use service::{LogLine, LogOptions, Rollback};
+use shoal_proto::level;
 use shoal_proto::wire::{self, control_client::ControlClient};
 pub use stack::{DeployOrder, Extent, Presence};
 pub use stack_rows::{ImagePulled, SpecNames, StackChange, StackDeployed, StackRevisionDetail};
 use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataMap;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 pub use watch::Changes;
@@ -83,9 +86,13 @@ pub struct Cluster {
     /// All managers, as last told.
     managers: String,
     channel: Channel,
-    control: ControlClient<Channel>,
+    control: Control,
     freshness: Freshness,
+    paused: bool,
 }
+
+type Control = ControlClient<InterceptedService<Channel, Announce>>;
+type Announce = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
 
 /// In the metadata of every answer: host:port of all managers, with commas between.
 const MANAGERS: &str = "shoal-managers";
@@ -128,14 +135,40 @@ impl Cluster {
             control: client(reached.channel.clone()),
             channel: reached.channel,
             freshness,
+            paused: false,
         })
     }
 
-    /// Calls a method, again through another manager while nobody leads.
+    /// Whether the last response said that scheduling is paused after a restore.
+    #[must_use]
+    pub const fn is_paused(&self) -> bool {
+        self.paused
+    }
+
+    /// Calls a method, unless the request has a field that the cluster's managers might ignore.
     async fn call<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
     where
+        Q: Clone + prost::Name,
+        F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
+    {
+        if wire::schema::newer_field(&request, level::FIRST).is_some() {
+            let cluster_level = u32::try_from(self.brief_status().await?.level).unwrap_or(u32::MAX);
+            if let Some(field) = wire::schema::newer_field(&request, cluster_level) {
+                let feature = format!("the setting {}", field.path);
+                return Err(Ends::with(
+                    Exit::Refused,
+                    level::upgrade_needed(&feature, field.level),
+                ));
+            }
+        }
+        self.call_with_retries(request, method).await
+    }
+
+    /// Calls a method, again through another manager while nobody leads.
+    async fn call_with_retries<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
+    where
         Q: Clone,
-        F: AsyncFn(&mut ControlClient<Channel>, Q) -> Result<tonic::Response<A>, Status>,
+        F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
     {
         if self.freshness == Freshness::Glimpse {
             let answer = method(&mut self.control, request).await;
@@ -148,6 +181,7 @@ impl Cluster {
             let status = match method(&mut self.control, request.clone()).await {
                 Ok(answer) => {
                     self.hear_of_managers(answer.metadata());
+                    self.paused = answer.metadata().contains_key(wire::PAUSED_METADATA);
                     tell_age(answer.metadata());
                     return Ok(answer.into_inner());
                 }
@@ -184,7 +218,7 @@ impl Cluster {
             stale: false,
             brief: true,
         };
-        self.call(request, async |c, r| c.get_cluster_status(r).await)
+        self.call_with_retries(request, async |c, r| c.get_cluster_status(r).await)
             .await
     }
 
@@ -207,10 +241,16 @@ fn tell_age(metadata: &MetadataMap) {
     }
 }
 
-fn client(channel: Channel) -> ControlClient<Channel> {
+fn client(channel: Channel) -> Control {
     /// Largest answer: a list of a hundred thousand tasks.
     const ANSWER_BYTES_MAX: usize = 64 << 20;
-    ControlClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+    let announce: Announce = |mut request| {
+        request
+            .metadata_mut()
+            .insert(wire::LEVEL_METADATA, level::CURRENT.into());
+        Ok(request)
+    };
+    ControlClient::with_interceptor(channel, announce).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
 /// A manager that went away shows as a broken transport, which tonic calls `Unknown` or `Cancelled`.
@@ -227,6 +267,9 @@ const NO_SUCH_CALL: &str = "the manager that answers does not serve this: it bel
                             one), it is locked (`shoal-manager unlock`), or it is of another version than this \
                             program (`shoal --version`)";
 
+/// How managers since 0.1.0 refuse a method that they do not know.
+const UNKNOWN_METHOD: &str = "the call is not in the call table";
+
 /// What to tell of a call that failed, with the exit code it deserves.
 fn explain(status: &Status) -> anyhow::Error {
     let message = status.message().to_owned();
@@ -234,6 +277,13 @@ fn explain(status: &Status) -> anyhow::Error {
         Code::Unavailable => Ends::with(Exit::NoManager, message),
         // Whoever waits for an order serves nothing else, and says so in no words.
         Code::Unimplemented if message.is_empty() => Ends::with(Exit::NoManager, NO_SUCH_CALL),
+        _ if message.contains(UNKNOWN_METHOD) => Ends::with(
+            Exit::Refused,
+            format!(
+                "a manager is too old for this command: install Shoal {} on every manager (`shoal version` lists them)",
+                level::VERSION
+            ),
+        ),
         Code::OutOfRange => Ends::with(Exit::StalePlan, message),
         Code::DeadlineExceeded => Ends::with(Exit::TimedOut, message),
         _ if may_ask_again(status) => {

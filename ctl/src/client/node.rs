@@ -68,6 +68,8 @@ impl Cluster {
             spare: answer.spare.map(super::simulate::spare),
             autolock: answer.autolock,
             ca: super::keys::ca_status(answer.ca),
+            level: answer.level,
+            paused: answer.paused.map(super::rows::paused_restore),
         })
     }
 

@@ -47,6 +47,33 @@ pub struct ClusterStatus {
     pub autolock: bool,
     /// The root.
     pub ca: super::CaStatus,
+    /// The cluster's compatibility level.
+    pub level: u64,
+    /// Set while scheduling is paused after a restore.
+    pub paused: Option<PausedRestore>,
+}
+
+/// A restore after which scheduling has not been resumed.
+#[derive(Debug, Clone)]
+pub struct PausedRestore {
+    /// When the backup was taken.
+    pub backup_at: Timestamp,
+    /// When it was restored.
+    pub restored_at: Timestamp,
+    /// Where the nodes differ from the backup: a node's name and a description.
+    pub differences: Vec<(String, String)>,
+}
+
+pub(super) fn paused_restore(paused: wire::PausedRestore) -> PausedRestore {
+    PausedRestore {
+        backup_at: Timestamp::from_ms(paused.backup_at_ms),
+        restored_at: Timestamp::from_ms(paused.restored_at_ms),
+        differences: paused
+            .differences
+            .into_iter()
+            .map(|one| (one.node, one.description))
+            .collect(),
+    }
 }
 
 /// One manager.
@@ -64,6 +91,8 @@ pub struct ManagerRow {
     pub reachable: bool,
     /// Votes.
     pub voter: bool,
+    /// Its release, or `unknown`.
+    pub version: String,
 }
 
 /// A row of `node ls`.
@@ -306,6 +335,12 @@ pub(super) fn manager_row(row: wire::ManagerStatus) -> ManagerRow {
         leader: row.leader,
         reachable: row.reachable,
         voter: row.voter,
+        // A leader of 0.1.0 reports no versions, not even its own.
+        version: match row.version {
+            version if !version.is_empty() => version,
+            _ if row.leader => shoal_proto::level::FIRST_VERSION.to_owned(),
+            _ => "unknown".to_owned(),
+        },
     }
 }
 

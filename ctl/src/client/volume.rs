@@ -95,7 +95,78 @@ pub struct Restore {
     pub replace: bool,
 }
 
+/// A request to move volumes, or to cancel their move.
+#[derive(Debug, Clone, Default)]
+pub struct Move {
+    /// The volumes.
+    pub names: Vec<String>,
+    /// The source node. It may be empty if only one node has each volume.
+    pub from: String,
+    /// The destination node, or `None` to cancel.
+    pub to: Option<String>,
+    /// Whether the source is deleted afterwards.
+    pub remove_source: bool,
+}
+
+/// A move that the cluster has recorded.
+#[derive(Debug, Clone)]
+pub struct StartedMove {
+    index: u64,
+    volume_ids: Vec<String>,
+    /// The ids of the services that mount the volumes.
+    pub services: Vec<String>,
+}
+
 impl Cluster {
+    /// Starts or cancels a move.
+    ///
+    /// # Errors
+    /// When the cluster refuses it.
+    pub async fn move_volumes(&mut self, asked: Move) -> anyhow::Result<StartedMove> {
+        let request = wire::MoveVolumesRequest {
+            request_id: request_id(),
+            names: asked.names,
+            from: asked.from,
+            cancel: asked.to.is_none(),
+            to: asked.to.unwrap_or_default(),
+            remove_source: asked.remove_source,
+        };
+        let response = self.call(request, async |c, r| c.move_volumes(r).await).await?;
+        Ok(StartedMove {
+            index: response.index,
+            volume_ids: response.volume_ids,
+            services: response.service_ids,
+        })
+    }
+
+    /// The volumes of a move, each with the name of its node. `None` if the manager does not know of the move yet.
+    ///
+    /// # Errors
+    /// When no manager responds.
+    pub async fn moved_volumes(
+        &mut self,
+        started: &StartedMove,
+    ) -> anyhow::Result<Option<Vec<(Volume, String)>>> {
+        // A stale read queries no node, so it is cheap enough to poll.
+        let request = wire::ListVolumesRequest {
+            stale: true,
+            ..Default::default()
+        };
+        let response = self.call(request, async |c, r| c.list_volumes(r).await).await?;
+        if response.index < started.index {
+            return Ok(None);
+        }
+        let known = response
+            .volumes
+            .into_iter()
+            .filter_map(|row| Some((row.known?, row.hostname)));
+        let moved = known.filter(|(volume, _)| started.volume_ids.contains(&volume.id));
+        moved
+            .map(|(volume, node)| Ok((read(volume)?, node)))
+            .collect::<anyhow::Result<_>>()
+            .map(Some)
+    }
+
     /// Volumes of all nodes.
     ///
     /// # Errors

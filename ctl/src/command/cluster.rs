@@ -4,10 +4,11 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 
-use super::{ShownArgs, cluster_keys, cluster_spare, cluster_update};
-use crate::client::{ClusterStatus, TokenKind};
+use super::{ShownArgs, cluster_backup, cluster_keys, cluster_spare, cluster_update, version};
+use crate::client::{ClusterStatus, PausedRestore, TokenKind};
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Ends, Exit};
+use crate::render::inspect;
 use crate::render::output::{Format, say};
 use crate::render::table::Table;
 use crate::session::Session;
@@ -39,7 +40,30 @@ pub enum Command {
         after_help = "Examples:\n  shoal cluster unlock-key --quiet\n  shoal cluster unlock-key --rotate"
     )]
     UnlockKey(cluster_keys::UnlockKeyArgs),
-    /// After `shoal-manager recover`: remove the containers that only the lost managers knew of
+    /// Show how far an upgrade is, or finish it
+    #[command(
+        after_help = "Install the new version on one manager after another, then finish the upgrade.\n\n\
+        Examples:\n  shoal cluster upgrade\n  shoal cluster upgrade --finish"
+    )]
+    Upgrade(version::UpgradeArgs),
+    /// Write an encrypted backup of the cluster's state
+    #[command(after_help = cluster_backup::HELP)]
+    Backup(cluster_backup::BackupArgs),
+    /// Verify a backup, and print its time, index, version and contents; needs no cluster
+    #[command(
+        after_help = "Example:\n  shoal cluster inspect-backup --passphrase-file passphrase.txt cluster.age"
+    )]
+    InspectBackup(cluster_backup::InspectBackupArgs),
+    /// After `shoal-manager restore`: start scheduling
+    #[command(
+        after_help = "`shoal cluster status` lists where the nodes differ from the backup.\n\nExample:\n  shoal cluster resume"
+    )]
+    Resume {
+        /// Resume although some nodes have not reconnected; their tasks are replaced on other nodes
+        #[arg(short, long)]
+        force: bool,
+    },
+    /// After a recovery or a restore: remove the containers that only the lost managers knew of
     #[command(after_help = "Examples:\n  shoal cluster purge --force")]
     Purge(ConfirmArgs),
 }
@@ -96,6 +120,10 @@ impl Command {
             Self::JoinToken(args) => join_token(session, args).await,
             Self::Ca(args) => cluster_keys::ca(session, args).await,
             Self::UnlockKey(args) => cluster_keys::unlock_key(session, args).await,
+            Self::Upgrade(args) => version::upgrade(session, &args).await,
+            Self::Backup(args) => cluster_backup::backup(session, args).await,
+            Self::InspectBackup(args) => cluster_backup::inspect(&args),
+            Self::Resume { force } => resume(session, force).await,
             Self::Purge(confirm) => purge(session, confirm).await,
         }
     }
@@ -130,7 +158,8 @@ async fn status(session: &Session, args: StatusArgs) -> anyhow::Result<Exit> {
     if let Some(words) = &status.ca.rotation {
         out.push_str(&format!("Root:      being rotated, {words}\n"));
     }
-    let mut table = Table::new(&["MANAGER", "ADDRESS", "STATUS"]);
+    out.push_str(&format!("Level:     {}\n", status.level));
+    let mut table = Table::new(&["MANAGER", "ADDRESS", "STATUS", "VERSION"]);
     for manager in &status.managers {
         let state = match (manager.leader, manager.reachable, manager.voter) {
             (true, _, _) => "leader",
@@ -142,15 +171,56 @@ async fn status(session: &Session, args: StatusArgs) -> anyhow::Result<Exit> {
             manager.hostname.clone(),
             manager.addr.clone(),
             state.to_owned(),
+            manager.version.clone(),
         ]);
     }
     say(&format!("{out}\n{}", table.render()));
+    say(&status.paused.as_ref().map(pause_report).unwrap_or_default());
     super::warn(&status.warnings);
     Ok(Exit::Done)
 }
 
+fn pause_report(paused: &PausedRestore) -> String {
+    let heading = format!(
+        "\nScheduling is paused after the restore of a backup from {}. `shoal cluster resume` starts it.\n",
+        inspect::time(paused.backup_at)
+    );
+    if paused.differences.is_empty() {
+        return heading;
+    }
+    let mut table = Table::new(&["NODE", "DIFFERENCE FROM THE BACKUP"]);
+    for (node, description) in &paused.differences {
+        table.row(vec![node.clone(), description.clone()]);
+    }
+    format!("{heading}\n{}", table.render())
+}
+
+fn pause_data(paused: &PausedRestore) -> serde_json::Value {
+    let differences = paused
+        .differences
+        .iter()
+        .map(|(node, text)| json!({"Node": node, "Description": text}));
+    json!({
+        "BackupAt": inspect::time(paused.backup_at),
+        "RestoredAt": inspect::time(paused.restored_at),
+        "Differences": differences.collect::<Vec<_>>(),
+    })
+}
+
+async fn resume(session: &Session, force: bool) -> anyhow::Result<Exit> {
+    let mut cluster = session.cluster().await?;
+    if cluster.status().await?.paused.is_none() {
+        say("Scheduling is not paused.\n");
+        return Ok(Exit::Done);
+    }
+    cluster.resume(force).await?;
+    say("Scheduling is resumed.\n");
+    super::warn(&cluster.status().await?.warnings);
+    Ok(Exit::Done)
+}
+
 fn as_data(status: &ClusterStatus) -> serde_json::Value {
-    let manager = |m: &crate::client::ManagerRow| json!({"NodeID": m.node, "Hostname": m.hostname, "Addr": m.addr, "Leader": m.leader, "Reachable": m.reachable, "Voter": m.voter});
+    let manager = |m: &crate::client::ManagerRow| json!({"NodeID": m.node, "Hostname": m.hostname, "Addr": m.addr, "Leader": m.leader, "Reachable": m.reachable, "Voter": m.voter, "Version": m.version});
     json!({
         "ID": status.id,
         "Index": status.index,
@@ -161,6 +231,8 @@ fn as_data(status: &ClusterStatus) -> serde_json::Value {
         "TasksRunning": status.tasks_running,
         "ManagersMayBeLost": status.managers_may_be_lost,
         "Managers": status.managers.iter().map(manager).collect::<Vec<_>>(),
+        "Level": status.level,
+        "Paused": status.paused.as_ref().map(pause_data),
         "Autolock": status.autolock,
         "RootRotation": status.ca.rotation,
         "Warnings": status.warnings,

@@ -1,6 +1,7 @@
 //! One noun a file: arguments in, calls out, the answer printed.
 
 pub mod cluster;
+mod cluster_backup;
 mod cluster_keys;
 mod cluster_spare;
 mod cluster_update;
@@ -13,6 +14,7 @@ mod log_choice;
 pub mod network;
 pub mod network_doctor;
 pub mod node;
+mod output_file;
 pub mod rebalance;
 pub mod registry;
 pub mod run;
@@ -37,8 +39,10 @@ mod stack_ship;
 mod stack_volumes;
 pub mod task;
 pub mod top;
+pub mod version;
 pub mod volume;
 pub mod volume_copy;
+mod volume_move;
 pub mod why;
 
 use clap::Args;

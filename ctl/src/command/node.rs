@@ -7,7 +7,7 @@ use serde_json::json;
 use shoal_proto::node::NodeState;
 use tokio::time::{Instant, sleep};
 
-use super::{ShownArgs, for_each, inspect_each, simulate, task, warn, write_each};
+use super::{ShownArgs, for_each, inspect_each, simulate, task, version, warn, write_each};
 use crate::client::{Cluster, NodeRow, NodeUpdate};
 use crate::exit::{Ends, Exit};
 use crate::flags;
@@ -164,6 +164,7 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
         "AVAILABILITY",
         "MANAGER STATUS",
         "ENGINE VERSION",
+        "SHOAL VERSION",
     ];
     let mut items: Vec<Item> = rows.iter().map(item).collect();
     // Most clusters have no such things, and need no empty column.
@@ -214,15 +215,27 @@ fn item(row: &NodeRow) -> Item {
         NodeState::Unknown if node.plan.keys.agent.is_none() => "no agent".to_owned(),
         state => state.to_string(),
     };
+    let ready = node
+        .status
+        .description
+        .as_ref()
+        .filter(|_| node.status.state == NodeState::Ready);
+    let problems = ready.map_or(&[][..], |known| &known.network_problems);
+    let note = if problems.is_empty() {
+        ""
+    } else {
+        " (network problem)"
+    };
     Item {
         id: node.id.to_string(),
         cells: vec![
             format!("{}{star}", node.id),
             node.name().into_owned(),
-            status.clone(),
+            format!("{status}{note}"),
             availability.clone(),
             manager.to_owned(),
             engine.to_owned(),
+            version::of_node(row),
             lends(row),
         ],
         data: json!({
@@ -232,6 +245,9 @@ fn item(row: &NodeRow) -> Item {
             "Availability": availability,
             "ManagerStatus": manager,
             "EngineVersion": engine,
+            "AgentVersion": version::agent_version(row),
+            "ManagerVersion": row.manager.as_ref().map_or("", |manager| &manager.version),
+            "NetworkProblems": problems,
             "Self": row.is_self,
             "TasksRunning": row.tasks_running,
             "Lends": lends(row),

@@ -2,8 +2,10 @@
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use shoal_proto::volume::{RelocationState, Volume};
 
 use super::volume_copy::{self, BackupArgs, RestoreArgs};
+use super::volume_move::{self, MoveArgs};
 use super::{ShownArgs, for_each, warn};
 use crate::client::volume::{Sizes, VolumeRow, Volumes};
 use crate::confirm::ConfirmArgs;
@@ -43,6 +45,9 @@ pub enum Command {
     /// Bring a volume back from such a file, all at once
     #[command(after_help = "Example:\n  shoal volume restore shop_data data.tar.gz")]
     Restore(RestoreArgs),
+    /// Move local volumes to another node, with the tasks that use them
+    #[command(after_help = volume_move::HELP)]
+    Move(MoveArgs),
 }
 
 /// Arguments of `volume ls`.
@@ -86,6 +91,7 @@ impl Command {
             Self::Rm(args) => remove(session, args).await,
             Self::Backup(args) => volume_copy::backup(session, args).await,
             Self::Restore(args) => volume_copy::restore(session, args).await,
+            Self::Move(args) => volume_move::run(session, args).await,
         }
     }
 }
@@ -134,6 +140,7 @@ fn item(row: &VolumeRow, sizes: Sizes) -> Item {
 fn note(row: &VolumeRow) -> &'static str {
     let local = row.seen.as_ref().is_some_and(|seen| seen.driver == "local");
     match (&row.known, &row.seen) {
+        (Some(known), _) if known.copying().is_some() => "being moved",
         (Some(_), _) if row.node.is_empty() => "its node has left the cluster",
         (Some(_), None) if row.answered => "gone from its node",
         (Some(_), None) => "its node was not heard",
@@ -150,7 +157,15 @@ fn data(row: &VolumeRow) -> Value {
         "Stack": row.stack, "Labels": seen.labels, "Options": seen.options, "Mountpoint": seen.mountpoint,
         "CreatedAt": (seen.created_at.as_ms() > 0).then(|| inspect::time(seen.created_at)), "SizeBytes": seen.size_bytes,
         "UsedBy": seen.users, "KnownSince": known.map(|known| inspect::time(known.meta.created_at)), "Note": note(row),
+        "MoveError": known.and_then(move_error),
     })
+}
+
+fn move_error(volume: &Volume) -> Option<&str> {
+    match &volume.relocation.as_ref()?.state {
+        RelocationState::Failed(error) => Some(error),
+        RelocationState::Copying | RelocationState::RemovingSource => None,
+    }
 }
 
 async fn look(session: &Session, args: &InspectArgs) -> anyhow::Result<Exit> {

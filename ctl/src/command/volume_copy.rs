@@ -1,11 +1,9 @@
 //! `shoal volume backup` and `restore`: a volume's files to a file of this machine, and back. What lies under the name that
 //! was given is whole and checked, or it is not there; only what goes into a pipe is checked when it is gone.
 
-use std::fs::{File, OpenOptions};
-use std::io::{ErrorKind, Read as _, Seek as _, Write as _};
-use std::os::fd::AsFd as _;
-use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::io::{Read as _, Seek as _, Write as _};
+use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, ValueHint};
@@ -14,6 +12,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use shoal_proto::backup::{Broken, Check};
 use shoal_proto::limits::PIECE_BYTES_MAX;
 
+use super::output_file::OutputFile;
 use super::warn;
 use crate::client::volume::{Backup, Restore};
 use crate::exit::{Ends, Exit};
@@ -60,8 +59,8 @@ pub struct RestoreArgs {
 }
 
 pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Result<Exit> {
-    let place = Place::at(&args.output)?;
-    let is_file = matches!(place, Place::File(_));
+    let output = OutputFile::create(&args.output)?;
+    let is_file = output.is_file();
     let mut cluster = session.cluster().await?;
     let asked = Backup {
         live: args.live || !args.before.is_empty(),
@@ -72,7 +71,7 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     };
     let pieces = cluster.backup_volume(&asked).await?;
     let bytes = tokio::select! {
-        bytes = write(pieces, place) => bytes?,
+        bytes = write(pieces, output) => bytes?,
         _ = tokio::signal::ctrl_c() => {
             return Err(Ends::with(Exit::Interrupted, "interrupted, nothing was kept"));
         }
@@ -84,97 +83,7 @@ pub(super) async fn backup(session: &Session, args: BackupArgs) -> anyhow::Resul
     Ok(Exit::Done)
 }
 
-/// Where a backup goes.
-enum Place {
-    /// Into a file.
-    File(Part),
-    /// To whoever reads it: a pipe, standard output, `/dev/null`.
-    Reader(File),
-}
-
-impl Place {
-    fn at(name: &Path) -> anyhow::Result<Self> {
-        let cannot = || format!("cannot write {}", name.display());
-        if [Path::new("-"), Path::new("/dev/stdout")].contains(&name) {
-            let out = std::io::stdout().as_fd().try_clone_to_owned();
-            return Ok(Self::Reader(out.with_context(cannot)?.into()));
-        }
-        let kind = match std::fs::metadata(name) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Part::new(name).map(Self::File),
-            found => found.with_context(cannot)?.file_type(),
-        };
-        if kind.is_file() {
-            // A link stays, and what it leads to is replaced.
-            let name = std::fs::canonicalize(name).with_context(cannot)?;
-            return Part::new(&name).map(Self::File);
-        }
-        if kind.is_fifo() || kind.is_char_device() {
-            let reader = File::options().write(true).open(name);
-            return Ok(Self::Reader(reader.with_context(cannot)?));
-        }
-        let message = format!(
-            "{} is there and is no file: name a new file, or one that may be replaced",
-            name.display()
-        );
-        Err(Ends::with(Exit::Usage, message))
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<()> {
-        match self {
-            Self::File(part) => part.file.write_all(bytes),
-            Self::Reader(reader) => reader.write_all(bytes),
-        }
-    }
-
-    fn keep(self) -> std::io::Result<()> {
-        match self {
-            Self::File(part) => part.keep(),
-            Self::Reader(_) => Ok(()),
-        }
-    }
-}
-
-/// A file that has its name only when it is whole.
-struct Part {
-    file: File,
-    path: PathBuf,
-    name: PathBuf,
-}
-
-impl Drop for Part {
-    fn drop(&mut self) {
-        // Gone when it has got its name.
-        std::fs::remove_file(&self.path).ok();
-    }
-}
-
-impl Part {
-    fn new(name: &Path) -> anyhow::Result<Self> {
-        let mut path = name.as_os_str().to_owned();
-        path.push(format!(".{}.part", std::process::id()));
-        let path = PathBuf::from(path);
-        let mut options = File::options();
-        let file = for_its_owner(options.write(true).create_new(true)).open(&path);
-        let file = file.with_context(|| format!("cannot write {}", path.display()))?;
-        Ok(Self {
-            file,
-            path,
-            name: name.to_owned(),
-        })
-    }
-
-    fn keep(self) -> std::io::Result<()> {
-        self.file.sync_all()?;
-        std::fs::rename(&self.path, &self.name)
-    }
-}
-
-/// Others have no business with a database.
-fn for_its_owner(options: &mut OpenOptions) -> &mut OpenOptions {
-    options.mode(0o600)
-}
-
-async fn write<S>(pieces: S, mut place: Place) -> anyhow::Result<u64>
+async fn write<S>(pieces: S, mut output: OutputFile) -> anyhow::Result<u64>
 where
     S: Stream<Item = anyhow::Result<Vec<u8>>>,
 {
@@ -183,14 +92,14 @@ where
     while let Some(piece) = pieces.next().await {
         let piece = piece?;
         check.add(&piece);
-        place.write(&piece).context("the backup cannot be written")?;
+        output.write_all(&piece).context("the backup cannot be written")?;
         progress.inc(piece.len() as u64);
     }
     check
         .end()
         .map_err(|broken| anyhow::anyhow!("what arrived is no whole backup: {broken}"))?;
     let bytes = progress.position();
-    place.keep().context("the backup cannot be written")?;
+    output.commit().context("the backup cannot be written")?;
     progress.finish_and_clear();
     Ok(bytes)
 }
@@ -275,7 +184,7 @@ mod tests {
     use futures::stream::iter;
     use shoal_proto::backup::Sum;
 
-    use super::{Place, check, interrupted, pieces as sent, progress, write};
+    use super::{OutputFile, check, interrupted, pieces as sent, progress, write};
 
     fn pieces(bytes: &[u8]) -> Vec<anyhow::Result<Vec<u8>>> {
         bytes.chunks(10).map(|piece| Ok(piece.to_vec())).collect()
@@ -293,7 +202,9 @@ mod tests {
         lost.truncate(3);
         lost.push(Err(anyhow::anyhow!("the node went away")));
         for broken in [pieces(&whole[..30]), lost] {
-            write(iter(broken), Place::at(&name).unwrap()).await.unwrap_err();
+            write(iter(broken), OutputFile::create(&name).unwrap())
+                .await
+                .unwrap_err();
             assert_eq!(std::fs::read(&name).unwrap(), b"older");
             assert_eq!(
                 std::fs::read_dir(place.path()).unwrap().count(),
@@ -301,7 +212,7 @@ mod tests {
                 "no half file is left"
             );
         }
-        let bytes = write(iter(pieces(&whole)), Place::at(&name).unwrap())
+        let bytes = write(iter(pieces(&whole)), OutputFile::create(&name).unwrap())
             .await
             .unwrap();
         assert_eq!(bytes, whole.len() as u64);
@@ -317,7 +228,7 @@ mod tests {
         sum.add(b"files");
         let whole = [b"files".as_slice(), &sum.end()].concat();
         let null = std::path::Path::new("/dev/null");
-        write(iter(pieces(&whole)), Place::at(null).unwrap())
+        write(iter(pieces(&whole)), OutputFile::create(null).unwrap())
             .await
             .unwrap();
         assert!(!std::fs::metadata(null).unwrap().is_file(), "it is what it was");
@@ -326,17 +237,16 @@ mod tests {
         let (name, link) = (place.path().join("db.tar.gz"), place.path().join("newest"));
         std::fs::write(&name, "older").unwrap();
         std::os::unix::fs::symlink(&name, &link).unwrap();
-        write(iter(pieces(&whole)), Place::at(&link).unwrap())
+        write(iter(pieces(&whole)), OutputFile::create(&link).unwrap())
             .await
             .unwrap();
         assert_eq!(std::fs::read(&name).unwrap(), whole);
         assert!(std::fs::symlink_metadata(&link).unwrap().is_symlink());
 
-        let refused = Place::at(place.path()).err().expect("a folder is no file");
-        assert!(
-            refused.to_string().contains("is there and is no file"),
-            "{refused}"
-        );
+        let refused = OutputFile::create(place.path())
+            .err()
+            .expect("a folder is no file");
+        assert!(refused.to_string().contains("is not a regular file"), "{refused}");
     }
 
     #[tokio::test]

@@ -242,7 +242,9 @@ const KEYS: &[(&str, Verdict)] = &[
     ("services.*.dns_search", Honoured),
     (
         "services.*.domainname",
-        ByValue("stands behind hostname:, refused without one"),
+        ByValue(
+            "appended to hostname:; without one it sets the container's domain name, which needs level 2",
+        ),
     ),
     ("services.*.entrypoint", Honoured),
     ("services.*.env_file", Honoured),

@@ -24,6 +24,7 @@ pub(super) fn add(fields: &mut Fields, options: &EngineOptions) {
         storage,
         runtime,
         annotations,
+        domain_name,
     } = options;
     fields.some("ipc", ipc.word());
     for (field, space) in [
@@ -37,6 +38,7 @@ pub(super) fn add(fields: &mut Fields, options: &EngineOptions) {
     for (field, text) in [
         ("cgroup_parent", cgroup_parent),
         ("cpuset", cpuset),
+        ("domainname", domain_name),
         ("runtime", runtime),
     ] {
         fields.some(field, (!text.is_empty()).then_some(text));

@@ -178,6 +178,7 @@ fn engine(options: &EngineOptions) -> Value {
         "UsernsMode": options.users.word(),
         "CgroupnsMode": options.cgroup.word(),
         "CgroupParent": text(&options.cgroup_parent),
+        "Domainname": text(&options.domain_name),
         "CpusetCpus": text(&options.cpuset),
         "CpuShares": number(options.cpu_shares),
         "MemorySwap": options.memory_swap_bytes,

@@ -19,8 +19,10 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::update::{Approval, Direction, Rollout, RolloutState};
 
 use crate::allocator::subnet;
+use crate::dispatcher::seen::Seen;
 use crate::ids::IdSource;
 use crate::invariants::{self, Transition};
+use crate::leader::Leader;
 use crate::service::revise::Request;
 use crate::service::{Effect, Planned};
 use crate::state::{Applied, Change, Event, Group, Object, Proposal, State};
@@ -62,7 +64,11 @@ impl Fixture {
             last: Default::default(),
             events: Vec::new(),
         };
-        let cluster = Cluster::founded(fixture.ids.cluster(fixture.now), 1, RootCa::default());
+        let cluster = Cluster::founded(
+            fixture.ids.cluster(fixture.now),
+            shoal_proto::level::CURRENT,
+            RootCa::default(),
+        );
         fixture.put(cluster);
         fixture
     }
@@ -167,6 +173,7 @@ impl Fixture {
     pub(crate) fn node(&mut self) -> NodeId {
         let id = self.ids.node(self.now);
         let description = NodeDescription {
+            level: shoal_proto::level::CURRENT,
             hostname: format!("n{}", self.state.nodes().count() + 1),
             os: "linux".to_owned(),
             arch: "x86_64".to_owned(),
@@ -423,6 +430,41 @@ impl Fixture {
         let mut network = Network::clone(self.state.network(id).unwrap());
         edit(&mut network);
         self.put(network);
+    }
+
+    /// Steps `leader` until it decides nothing more. Agents start and stop their tasks at once.
+    pub(crate) fn settle(&mut self, leader: &mut Leader) {
+        for _ in 0..100 {
+            let step = leader.step(&self.state, &Seen::new(self.now), self.now);
+            let index = self.state.index();
+            if !step.groups.is_empty() {
+                self.groups(step.groups);
+            }
+            let open = self.state.tasks().filter(|task| !task.status.state.is_terminal());
+            for task in open.cloned().collect::<Vec<_>>() {
+                let reached = match task.plan.desired {
+                    DesiredState::Ready => TaskState::Ready,
+                    DesiredState::Running | DesiredState::Complete => TaskState::Running,
+                    DesiredState::Shutdown | DesiredState::Remove => TaskState::Shutdown,
+                };
+                if let Some(node) = task.plan.node.filter(|_| task.status.state < reached) {
+                    self.report(task.id, node, reached, 1);
+                }
+            }
+            if self.state.index() == index {
+                return;
+            }
+        }
+        panic!("the leader does not settle");
+    }
+
+    /// The nodes of the running tasks.
+    pub(crate) fn running_on(&self) -> Vec<NodeId> {
+        let running = self
+            .state
+            .tasks()
+            .filter(|task| task.status.state == TaskState::Running);
+        running.filter_map(|task| task.plan.node).collect()
     }
 
     /// An agent's report, carried out.

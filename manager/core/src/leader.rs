@@ -144,6 +144,11 @@ impl Leader {
             step.wake_by(now);
             return step;
         }
+        if state.is_paused() {
+            // Reconnecting nodes need their overlay number. Everything else stays dirty until the pause ends.
+            self.number_nodes(state, &mut step);
+            return step;
+        }
         self.hear(state, seen);
         let tries = self.tries(now);
         // Most heartbeats and clocks that wake a leader find nothing changed.
@@ -219,17 +224,25 @@ impl Leader {
         for (was, is) in state.networks_since(&older) {
             self.networks.extend(was.or(is).map(|network| network.id));
         }
-        if state.volumes_since(&older).next().is_some() {
-            self.tries_all = true;
-            // What a lost node held may have been brought back elsewhere.
-            let lost = state.nodes().filter(|node| is_lost(node));
-            let waiting = lost.flat_map(|node| state.tasks_on_node(node.id));
-            self.services.extend(waiting.map(|task| task.plan.service));
-        }
+        self.notice_volumes(state, &older);
         self.nodes.renew(state, &std::mem::take(&mut self.stale));
         if !self.services.is_empty() {
             self.services.extend(&self.dependent);
         }
+    }
+
+    fn notice_volumes(&mut self, state: &State, older: &State) {
+        if state.volumes_since(older).next().is_none() {
+            return;
+        }
+        self.tries_all = true;
+        // A lost node's data may have been restored elsewhere, and a move stops the tasks on its source.
+        let lost = state.nodes().filter(|node| is_lost(node)).map(|node| node.id);
+        let sources = state
+            .volumes_since(older)
+            .filter_map(|(_, is)| Some(is?.copying()?.from));
+        let tasks = lost.chain(sources).flat_map(|node| state.tasks_on_node(node));
+        self.services.extend(tasks.map(|task| task.plan.service));
     }
 
     fn notice_nodes(&mut self, state: &State, older: &State) {

@@ -1,7 +1,7 @@
 //! What a leader keeps from step to step is what the state says, whatever happened in between.
 
 use proptest::prelude::*;
-use shoal_proto::cluster::Cluster;
+use shoal_proto::cluster::{Cluster, Restore};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, ServiceId};
 use shoal_proto::node::Availability;
@@ -224,4 +224,58 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn nothing_is_scheduled_during_the_pause_after_a_restore() {
+    let (mut fixture, mut leader) = (Fixture::new(), Leader::new(IdSource::from_seed(7)));
+    let set_paused = |fixture: &mut Fixture, paused| {
+        let mut cluster = Cluster::clone(fixture.state.cluster().unwrap());
+        let (backup_at, restored_at) = (fixture.now, fixture.now);
+        cluster.restore = Some(Restore {
+            backup_at,
+            restored_at,
+            paused,
+        });
+        fixture.put(cluster);
+    };
+    set_paused(&mut fixture, true);
+    let node = fixture.node();
+    fixture.service("web", 1);
+    fixture.settle(&mut leader);
+    assert_eq!(fixture.state.tasks().count(), 0);
+    assert!(fixture.state.node(node).unwrap().plan.overlay.is_some());
+    set_paused(&mut fixture, false);
+    fixture.settle(&mut leader);
+    assert_eq!(fixture.running_on(), [node]);
+}
+
+#[test]
+fn a_task_is_placed_only_on_an_agent_that_understands_its_spec() {
+    let (mut fixture, mut leader) = (Fixture::new(), Leader::new(IdSource::from_seed(7)));
+    let node = fixture.node();
+    let set_level = |fixture: &mut Fixture, level| {
+        let mut status = Box::new(fixture.state.node(node).unwrap().status.clone());
+        status.description.as_mut().unwrap().level = level;
+        fixture.change(Change::NodeStatus { node, status });
+    };
+    set_level(&mut fixture, 0);
+    let mut template = TaskTemplate::default();
+    template.container.engine.domain_name = "example.com".to_owned();
+    fixture.service_with("newer", Mode::default(), template);
+    fixture.service("plain", 1);
+    fixture.settle(&mut leader);
+    assert_eq!(fixture.running_on(), [node]);
+    let pending = fixture
+        .state
+        .tasks()
+        .find_map(|task| task.plan.pending.clone())
+        .unwrap();
+    assert!(
+        pending.to_string().contains("agent older than level 2"),
+        "{pending}"
+    );
+    set_level(&mut fixture, 2);
+    fixture.settle(&mut leader);
+    assert_eq!(fixture.running_on(), [node, node]);
 }

@@ -9,6 +9,7 @@ pub mod leader;
 pub mod network;
 pub mod orchestrator;
 pub mod plan;
+pub mod relocation;
 pub mod scheduler;
 pub mod service;
 pub mod simulate;

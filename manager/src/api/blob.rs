@@ -25,7 +25,7 @@ pub(super) async fn upload(
         let mut group = Group::new();
         group.change(Change::BlobChunk(change));
         let proposal = Proposal::new(api.inner.leader.now(), cause.clone(), vec![group]);
-        for result in &api.propose(&proposal).await?.results {
+        for result in &api.propose(proposal).await?.results {
             result.as_ref().map_err(fault::refused)?;
         }
     }

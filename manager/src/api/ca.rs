@@ -83,8 +83,10 @@ impl CaService {
 
     pub(crate) async fn propose(&self, cause: &Cause, group: Group) -> Result<(), Status> {
         let state = self.inner.machine.state();
-        let proposal = Proposal::new(now(&state), cause.clone(), vec![group]);
-        let bytes = proposal.to_bytes().map_err(|error| fault::encode(&error))?;
+        let mut proposal = Proposal::new(now(&state), cause.clone(), vec![group]);
+        let bytes = state
+            .encode_entry(&mut proposal)
+            .map_err(|error| fault::encode(&error))?;
         let (_, reply) = self
             .inner
             .raft
@@ -171,7 +173,12 @@ fn refused(refusal: &Refusal) -> Status {
     match refusal {
         Refusal::NoCluster => Status::unavailable(text),
         Refusal::TokenNeeded | Refusal::Token(_) | Refusal::OtherNode(_) => Status::permission_denied(text),
-        Refusal::Gone(_) | Refusal::Stale(_) | Refusal::Clock { .. } => Status::failed_precondition(text),
+        Refusal::Gone(_)
+        | Refusal::Stale(_)
+        | Refusal::Clock { .. }
+        | Refusal::ManagerTooOld { .. }
+        | Refusal::NotReconnectable(_)
+        | Refusal::FormerManager => Status::failed_precondition(text),
         Refusal::TooMany { .. } => Status::resource_exhausted(text),
     }
 }

@@ -6,6 +6,7 @@
 
 use shoal_core::plan::{Ground, Refused};
 use shoal_core::state::{Conflict, EncodeError, ObjectKey, State};
+use shoal_proto::level::{self, Addition};
 use tonic::Status;
 
 use crate::raft::{MembershipError, ProposeError, ReadError};
@@ -86,8 +87,14 @@ pub(crate) fn read(error: &ReadError) -> Status {
 pub(crate) fn encode(error: &EncodeError) -> Status {
     match error {
         EncodeError::Limit(limit) => Status::resource_exhausted(limit.to_string()),
-        EncodeError::Encode { .. } => Status::internal(error.to_string()),
+        EncodeError::Content(level::EncodeError::Level(addition)) => self::level(addition),
+        EncodeError::Content(_) => Status::internal(error.to_string()),
     }
+}
+
+/// Of a request for a feature that the cluster's level lacks.
+pub(crate) fn level(addition: &Addition) -> Status {
+    Status::failed_precondition(level::upgrade_needed(addition.feature, addition.level))
 }
 
 /// Of a change of the managers.

@@ -19,6 +19,7 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::{Layer, Service, ServiceExt as _};
 
+use crate::machine::StateMachine;
 use crate::raft::{Dial, Leadership, Manager, RaftHandle};
 
 /// How long a call waits for a leader to be known. Longer than an election takes.
@@ -37,6 +38,7 @@ pub struct Forwarding(Arc<Shared>);
 
 struct Shared {
     raft: RaftHandle,
+    machine: Arc<StateMachine>,
     dial: Arc<dyn Dial>,
     channel: Mutex<Option<(Manager, Option<Digest>, Channel)>>,
     /// Since when this manager may lack entries: it knows no leader, or has no room for more. None while all is well.
@@ -64,6 +66,7 @@ fn rule(method: &str) -> Rule {
         // A watch is answered from this manager's own ring, and outlives the leader.
         "/shoal.v1.Control/Watch" | "/shoal.v1.Ca/GetRootCa" => Rule::Here,
         "/shoal.v1.Control/Exec"
+        | "/shoal.v1.Control/BackupCluster"
         | "/shoal.v1.Control/BackupVolume"
         | "/shoal.v1.Control/RestoreVolume"
         | "/shoal.v1.Control/ReadServiceLogs"
@@ -94,10 +97,11 @@ fn says_stale(rule: Rule, frame: &[u8]) -> bool {
 
 impl Forwarding {
     /// Must be called within a runtime: who leads is followed beside.
-    pub(super) fn new(raft: RaftHandle, dial: Arc<dyn Dial>) -> Self {
+    pub(super) fn new(raft: RaftHandle, machine: Arc<StateMachine>, dial: Arc<dyn Dial>) -> Self {
         let leadership = raft.leadership();
         let shared = Arc::new(Shared {
             raft,
+            machine,
             dial,
             channel: Mutex::new(None),
             behind_since: Mutex::new(Some(Instant::now())),
@@ -133,8 +137,13 @@ impl Forwarding {
         }
     }
 
-    /// Tells an operator where all managers are.
-    fn name_managers(&self, answer: &mut http::Response<Body>) {
+    /// Adds the addresses of all managers, and whether scheduling is paused, to a response.
+    fn add_metadata(&self, answer: &mut http::Response<Body>) {
+        if self.0.raft.leadership().borrow().am_leader() && self.0.machine.state().is_paused() {
+            answer
+                .headers_mut()
+                .insert(wire::PAUSED_METADATA, http::HeaderValue::from_static("true"));
+        }
         let addresses = self.0.raft.members().addresses();
         match http::HeaderValue::from_str(&addresses.join(",")) {
             Ok(value) => drop(answer.headers_mut().insert(MANAGERS, value)),
@@ -307,7 +316,7 @@ where
                 Ok(Route::Answered(answer)) => answer,
                 Err(status) => status.into_http(),
             };
-            forwarding.name_managers(&mut answer);
+            forwarding.add_metadata(&mut answer);
             Ok(answer)
         })
     }
@@ -360,7 +369,8 @@ mod tests {
     }
 
     /// Whoever takes their bytes slowly holds up nobody else.
-    const APART: [&str; 5] = [
+    const APART: [&str; 6] = [
+        "BackupCluster",
         "BackupVolume",
         "Exec",
         "ReadServiceLogs",

@@ -109,15 +109,16 @@ pub(crate) struct Inner {
     pub(crate) pipes: Arc<Semaphore>,
     pub(crate) log_pipes: Arc<Semaphore>,
     pub(crate) simulations: Arc<Semaphore>,
+    pub(crate) backups: Arc<Semaphore>,
     pub(crate) stop: CancellationToken,
     forwarding: Forwarding,
 }
 
 impl Api {
-    /// Opens the doors. Must be called within a runtime: the queue of reports runs beside.
+    /// Opens the doors. Must be called within a runtime: it starts the report queue and the volume mover.
     #[must_use]
     pub fn new(config: ApiConfig) -> Self {
-        let forwarding = Forwarding::new(config.raft.clone(), config.dial);
+        let forwarding = Forwarding::new(config.raft.clone(), config.machine.clone(), config.dial);
         let reports =
             dispatcher::ReportQueue::start(config.raft.clone(), config.leader.clone(), config.stop.clone());
         let inner = Inner {
@@ -135,12 +136,15 @@ impl Api {
             pipes: Arc::new(Semaphore::new(dispatcher::PIPES_MAX)),
             log_pipes: Arc::new(Semaphore::new(dispatcher::LOG_PIPES_MAX)),
             simulations: Arc::new(Semaphore::new(control::SIMULATIONS_MAX)),
+            backups: Arc::new(Semaphore::new(control::BACKUPS_MAX)),
             stop: config.stop,
             forwarding,
         };
-        Self {
+        let api = Self {
             inner: Arc::new(inner),
-        }
+        };
+        tokio::spawn(control::move_volumes(api.clone()));
+        api
     }
 
     /// `shoal.v1.Control`.

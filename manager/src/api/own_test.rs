@@ -56,6 +56,7 @@ impl Neighbours {
         // A session is one stream: the answer to this comes after the reports were heard.
         let unknown = wire::UnknownTasks {
             task_ids: vec![self.task.clone()],
+            ..Default::default()
         };
         let message = Some(wire::session_up::Message::Unknown(unknown));
         self.other.up.send(wire::SessionUp { message }).await.unwrap();

@@ -9,6 +9,7 @@ use shoal_core::plan::Plan;
 use shoal_core::state::{Conflict, Group, GroupResult, ObjectKey, Proposal, State, Written};
 use shoal_proto::id::RequestId;
 use shoal_proto::identity::Caller;
+use shoal_proto::level;
 use shoal_proto::object::{Cause, Kind};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire::{self, Invalid};
@@ -53,6 +54,18 @@ impl Intent {
         })
     }
 
+    /// A write that the leader makes by itself.
+    pub(crate) fn of_leader(api: &Api, action: String) -> Self {
+        Self {
+            request: api.with_ids(|ids| ids.request(api.inner.leader.now())),
+            cause: Cause {
+                action,
+                ..Cause::default()
+            },
+            extent: Extent::Full,
+        }
+    }
+
     /// The same, where the caller may ask for no more than a refusal.
     pub(crate) const fn only_planned_if(mut self, dry_run: bool) -> Self {
         if dry_run {
@@ -69,6 +82,27 @@ impl Intent {
             shoal_proto::object::Actor::Leader => "leader".to_owned(),
         }
     }
+}
+
+/// The newest level that the client supports.
+pub(crate) fn client_level<T>(request: &Request<T>) -> u32 {
+    let announced = request.metadata().get(wire::LEVEL_METADATA);
+    level::of_peer(
+        announced
+            .and_then(|value| value.to_str().ok()?.parse().ok())
+            .unwrap_or_default(),
+    )
+}
+
+/// Puts back the fields of `stored` that a client at `level` has lost from `requested`, because it does not know them.
+pub(crate) fn keep_newer_fields<M: prost::Name>(stored: &M, requested: M, level: u32) -> Result<M, Status> {
+    wire::schema::keep_newer_fields(stored, requested, level).map_err(|field| {
+        Status::failed_precondition(format!(
+            "this client would drop the setting {}, which it does not know: use Shoal {} for this update",
+            field.path,
+            level::VERSION
+        ))
+    })
 }
 
 /// Who calls, and what was asked.
@@ -121,6 +155,9 @@ impl Api {
                 continue;
             }
             let group = planned?;
+            if !carried_out && let Some(addition) = level::missing_at(state.level(), &group) {
+                return Err(fault::level(addition));
+            }
             if group.is_empty() || !carried_out {
                 let (index, written) = (state.index(), Vec::new());
                 return Ok(Outcome {
@@ -130,7 +167,7 @@ impl Api {
                 });
             }
             let proposal = Proposal::new(now, intent.cause.clone(), vec![group]).with_request(intent.request);
-            let reply = self.propose(&proposal).await?;
+            let reply = self.propose(proposal).await?;
             match reply.results.first() {
                 Some(Err(conflict)) if is_passing(conflict) => last = Some(conflict.clone()),
                 _ => return self.outcome(reply.index, &reply.results),
@@ -155,8 +192,9 @@ impl Api {
     }
 
     /// Writes one entry and reads the machine's answer.
-    pub(crate) async fn propose(&self, proposal: &Proposal) -> Result<Reply, Status> {
-        let entry = proposal.to_bytes().map_err(|error| fault::encode(&error))?;
+    pub(crate) async fn propose(&self, mut proposal: Proposal) -> Result<Reply, Status> {
+        let entry = self.inner.machine.state().encode_entry(&mut proposal);
+        let entry = entry.map_err(|error| fault::encode(&error))?;
         let (_, answer) = self
             .inner
             .raft

@@ -50,6 +50,19 @@ pub struct Application {
     pub labels: BTreeMap<String, String>,
     /// The applicant's clock.
     pub clock: Timestamp,
+    /// The newest level that the applicant supports.
+    pub level: u32,
+    /// Set by an agent that keeps its node id.
+    pub reconnection: Option<Reconnection>,
+}
+
+/// An agent that is already a node, and that asks a restored cluster for a certificate.
+#[derive(Debug, Clone, Copy)]
+pub struct Reconnection {
+    /// The agent's node.
+    pub node: NodeId,
+    /// Whether the host also has a manager's certificate.
+    pub has_manager: bool,
 }
 
 /// Somebody is admitted once `group` is committed.
@@ -90,6 +103,26 @@ pub enum Refusal {
         /// How far.
         behind_s: u64,
     },
+    /// A manager could not read the log.
+    #[error(
+        "the cluster is at level {level}, which this manager does not support: upgrade Shoal on this host first"
+    )]
+    ManagerTooOld {
+        /// The cluster's level.
+        level: u32,
+    },
+    /// The cluster has removed the node, or knows it by another key.
+    #[error(
+        "node {0} was removed, or the cluster knows it by another key: run `shoal-agent leave --force`, which removes its \
+         containers, and join again"
+    )]
+    NotReconnectable(NodeId),
+    /// The host's manager would go on with the lost cluster, and would lead its agent back there.
+    #[error(
+        "this host's manager still holds the state of the lost cluster: delete it with `shoal-manager leave --force`, then \
+         reconnect"
+    )]
+    FormerManager,
     /// A bound is reached.
     #[error("{what}: at most {max}")]
     TooMany {
@@ -115,6 +148,9 @@ pub fn admit(
     check_sizes(application)?;
     let mut warnings = check_clock(application.clock, now)?;
     let admitted = who(authority, cluster, application, now)?;
+    if admitted.role == Role::Manager && application.level < cluster.level {
+        return Err(Refusal::ManagerTooOld { level: cluster.level });
+    }
     let mut group = Group::new();
     strike_off(&mut group, cluster, &admitted, application.key, now);
     let subject = match admitted.role {
@@ -123,7 +159,10 @@ pub fn admit(
             let node = place(state, application, &admitted, ids, now)?;
             warnings.extend(look_alikes(state, &node, application));
             let id = node.id;
-            if node.meta.version == 0 || recorded(&node.plan.keys, admitted.role) != Some(application.key) {
+            if node.meta.version == 0
+                || application.reconnection.is_some()
+                || recorded(&node.plan.keys, admitted.role) != Some(application.key)
+            {
                 let held = Held {
                     key: application.key,
                     roots: Some(super::rotation::wanted(cluster)),
@@ -236,6 +275,13 @@ fn place(
             .map(|node| Node::clone(node))
             .ok_or(Refusal::Gone(id));
     }
+    let mut id = None;
+    if let Some(reconnection) = application.reconnection.filter(|_| admitted.role == Role::Worker) {
+        match reconnect(state, reconnection, application.key)? {
+            Some(known) => return Ok(known),
+            None => id = Some(reconnection.node),
+        }
+    }
     let same_key = |node: &&Arc<Node>| recorded(&node.plan.keys, admitted.role) == Some(application.key);
     if let Some(node) = state.nodes().find(same_key) {
         return Ok(Node::clone(node));
@@ -246,7 +292,34 @@ fn place(
             max: NODES_MAX,
         });
     }
-    Ok(new_node(ids.node(now), application, now))
+    Ok(new_node(id.unwrap_or_else(|| ids.node(now)), application, now))
+}
+
+/// The node of a reconnecting agent, or `None` if it joined after the backup and is to be created. A join token alone never
+/// takes over a known node: the agent must have its recorded key.
+fn reconnect(state: &State, claim: Reconnection, key: Digest) -> Result<Option<Node>, Refusal> {
+    let cluster = state.cluster().ok_or(Refusal::NoCluster)?;
+    let known = state.node(claim.node);
+    let is_allowed = match known {
+        Some(node) => node.plan.keys.agent == Some(key),
+        None => {
+            let is_later = cluster
+                .restore
+                .is_some_and(|restore| claim.node.created_at() >= restore.backup_at);
+            is_later
+                && !cluster
+                    .removed_nodes
+                    .iter()
+                    .any(|(removed, _)| *removed == claim.node)
+        }
+    };
+    if !is_allowed {
+        return Err(Refusal::NotReconnectable(claim.node));
+    }
+    if claim.has_manager && known.is_none_or(|node| node.plan.keys.manager.is_none()) {
+        return Err(Refusal::FormerManager);
+    }
+    Ok(known.map(|node| Node::clone(node)))
 }
 
 fn new_node(id: NodeId, application: &Application, now: Timestamp) -> Node {

@@ -7,18 +7,18 @@ use rcgen::{
 };
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Change, Group, Proposal, State};
-use shoal_proto::cluster::Cluster;
+use shoal_proto::cluster::{Cluster, Restore};
 use shoal_proto::digest::Digest;
-use shoal_proto::id::RequestId;
+use shoal_proto::id::{NodeId, RequestId};
 use shoal_proto::identity::{Identity, JoinToken, PrivateKey, Role, Standing, Subject};
 use shoal_proto::node::Role as NodeRole;
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
 use super::{
-    Application, Authority, CSR_MAX_BYTES, CsrError, PublicKey, RateLimit, Refusal, TokenRefused,
-    TooManyTokens, admit, one_use_token, open_token, renew, requested_token, reusable_token, rotate_token,
-    standing,
+    Application, Authority, CSR_MAX_BYTES, CsrError, PublicKey, RateLimit, Reconnection, Refusal,
+    TokenRefused, TooManyTokens, admit, one_use_token, open_token, renew, requested_token, reusable_token,
+    rotate_token, standing,
 };
 
 const NOW: Timestamp = Timestamp::from_ms(1_800_000_000_000);
@@ -99,6 +99,8 @@ fn application(token: Option<JoinToken>, key: &str) -> Application {
         machine: None,
         labels: BTreeMap::new(),
         clock: NOW,
+        level: shoal_proto::level::CURRENT,
+        reconnection: None,
     }
 }
 
@@ -504,4 +506,69 @@ fn one_source_runs_dry_before_the_cluster_does_and_recovers() {
         })
         .count();
     assert!(many < 200, "{many}");
+}
+
+#[test]
+fn a_manager_below_the_clusters_level_is_refused_and_an_agent_is_not() {
+    let mut house = House::new();
+    house.change(|cluster| cluster.level = 2);
+    let old = |house: &House, role| Application {
+        level: 1,
+        ..application(Some(house.token(role)), "old")
+    };
+    let refused = house.admit(&old(&house, Role::Manager), NOW);
+    assert_eq!(refused, Err(Refusal::ManagerTooOld { level: 2 }));
+    house.admit(&old(&house, Role::Worker), NOW).unwrap();
+}
+
+#[test]
+fn a_reconnecting_agent_keeps_its_node_and_cannot_take_another() {
+    let mut house = House::new();
+    let token = house.token(Role::Worker);
+    let known = house
+        .admit(&application(Some(token.clone()), "known"), NOW)
+        .unwrap()
+        .node()
+        .unwrap();
+    let (earlier, later, removed) = (
+        NodeId::new(Timestamp::ZERO, 1),
+        NodeId::new(NOW + 5, 2),
+        NodeId::new(NOW + 5, 3),
+    );
+    let reconnect = |house: &mut House, node, key, has_manager| {
+        let application = Application {
+            reconnection: Some(Reconnection { node, has_manager }),
+            ..application(Some(token.clone()), key)
+        };
+        house.admit(&application, NOW).map(|identity| identity.node())
+    };
+    assert_eq!(reconnect(&mut house, known, "known", false), Ok(Some(known)));
+    assert_eq!(
+        reconnect(&mut house, known, "thief", false),
+        Err(Refusal::NotReconnectable(known))
+    );
+    assert_eq!(
+        reconnect(&mut house, known, "known", true),
+        Err(Refusal::FormerManager)
+    );
+    assert_eq!(
+        reconnect(&mut house, later, "later", false),
+        Err(Refusal::NotReconnectable(later))
+    );
+
+    house.change(|cluster| {
+        cluster.removed_nodes.push((removed, NOW));
+        cluster.restore = Some(Restore {
+            backup_at: NOW + 1,
+            restored_at: NOW + 9,
+            paused: true,
+        });
+    });
+    assert_eq!(reconnect(&mut house, later, "later", false), Ok(Some(later)));
+    for node in [earlier, removed] {
+        assert_eq!(
+            reconnect(&mut house, node, "other", false),
+            Err(Refusal::NotReconnectable(node))
+        );
+    }
 }

@@ -11,7 +11,7 @@ mod request;
 pub mod rotation;
 mod token;
 
-pub use admit::{Admission, Application, Held, NODES_MAX, Refusal, admit, renew};
+pub use admit::{Admission, Application, Held, NODES_MAX, Reconnection, Refusal, admit, renew};
 pub use authority::{Authority, AuthorityError, ROOT_LIFETIME_MS};
 pub use limit::{Limited, RateLimit};
 pub use members::{StateMembers, moment, standing, standing_so_far};

@@ -69,7 +69,7 @@ pub enum OpenError {
 /// What an operator can do about a log that is refused.
 pub(crate) const WAYS_OUT: &str = "ways out: if other managers hold the cluster, run `shoal node demote` for this node there, move \
                             the contents of this directory away, start this manager again and `shoal node promote` it; or restore \
-                            this directory from a backup taken while the manager was stopped";
+                            a cluster backup with `shoal-manager restore`";
 
 /// Why an entry was not accepted, or what is not known about it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -50,7 +50,14 @@ async fn three_managers_hold_the_same_entries_and_a_follower_names_the_leader() 
     }
     assert_eq!(group.agreed().await.len(), 50);
     eventually("all have said their level", || {
-        group.hosts.iter().all(|h| h.raft().common_level() == Some(1))
+        let release = Some((shoal_proto::level::VERSION.to_owned(), 1));
+        let knows_all = |raft: &super::RaftHandle| {
+            group
+                .hosts
+                .iter()
+                .all(|other| raft.release_of(other.raft().id()) == release)
+        };
+        group.hosts.iter().all(|h| knows_all(h.raft()))
     })
     .await;
     let leader = group.leader().await;

@@ -286,16 +286,13 @@ impl RaftHandle {
         }
     }
 
-    /// The level that every member understands; `None` while one has not been heard of. Nothing newer may be written.
-    pub fn common_level(&self) -> Option<u32> {
-        let members = self.members();
-        let others = members
-            .voters
-            .iter()
-            .chain(&members.learners)
-            .filter(|m| m.raft_id != self.inner.me);
-        let mut levels = others.map(|m| self.inner.links.last_heard(m.raft_id).map(|h| h.level));
-        levels.try_fold(self.inner.links.level, |lowest, level| Some(lowest.min(level?)))
+    /// The version of a member and the newest level that it supports, as it last reported them.
+    pub fn release_of(&self, raft_id: u64) -> Option<(String, u32)> {
+        let links = &self.inner.links;
+        if raft_id == self.inner.me {
+            return Some((shoal_proto::level::VERSION.to_owned(), links.level));
+        }
+        Some((links.version(raft_id)?, links.last_heard(raft_id)?.level))
     }
 
     /// Returns when the log cannot go on, with the reason: a failed disk, or an entry this program does not understand.

@@ -25,6 +25,7 @@ mod overlay;
 mod record;
 mod rekey;
 mod seal;
+mod seed;
 mod snapshot;
 mod start;
 mod store;
@@ -43,6 +44,7 @@ pub use membership::{MAX_MANAGERS, Members};
 pub use network_dial::{Dial, DialError};
 pub use network_serve::Service;
 pub use seal::SealError;
+pub(crate) use seed::{new_raft_id, seed};
 pub use start::start;
 pub use types::Manager;
 

@@ -155,6 +155,7 @@ impl Network {
                 self.links.round_trips.record(&self.target, sent.elapsed());
                 self.links
                     .heard(self.target.raft_id, response.level, response.disk_full);
+                self.links.record_version(self.target.raft_id, response.version);
                 true
             }
             Err(error) => {

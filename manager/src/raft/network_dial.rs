@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use shoal_proto::digest::Digest;
+use shoal_proto::level::FIRST_VERSION;
 use shoal_proto::wire::RaftEnvelope;
 use shoal_proto::wire::raft_client::RaftClient;
 use tokio::sync::watch;
@@ -94,6 +95,8 @@ struct Known {
     // As they are now: openraft goes on calling a manager where it was when it was first called.
     members: Vec<Manager>,
     heard: HashMap<u64, Heard>,
+    // From the last response to a greeting.
+    versions: HashMap<u64, String>,
     // Those whose heartbeat connection was given up, until they answer over a new one.
     lost: HashSet<u64>,
     // How often each came back.
@@ -196,6 +199,19 @@ impl Links {
             disk_full,
         };
         self.lock().heard.insert(from, heard);
+    }
+
+    pub(crate) fn record_version(&self, from: u64, version: String) {
+        let version = if version.is_empty() {
+            FIRST_VERSION.to_owned()
+        } else {
+            version
+        };
+        self.lock().versions.insert(from, version);
+    }
+
+    pub(crate) fn version(&self, of: u64) -> Option<String> {
+        self.lock().versions.get(&of).cloned()
     }
 
     pub(crate) fn last_heard(&self, from: u64) -> Option<Heard> {

@@ -253,7 +253,11 @@ impl RaftService for Service {
                 .heard(envelope.from, envelope.level, greeting.disk_full);
         }
         let (level, disk_full) = (self.level, self.disk.full().is_some());
-        Ok(Response::new(wire::RaftGreetResponse { level, disk_full }))
+        Ok(Response::new(wire::RaftGreetResponse {
+            level,
+            disk_full,
+            version: shoal_proto::level::VERSION.to_owned(),
+        }))
     }
 
     async fn transfer_leader(

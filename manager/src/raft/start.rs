@@ -24,6 +24,7 @@ use super::network::Factory;
 use super::network_dial::{Dial, Links};
 use super::network_serve::Service;
 use super::nudge;
+use super::seed::new_raft_id;
 use super::snapshot::Snapshots;
 use super::store::{Applied, MachineStore};
 use super::types::{Raft, Types};
@@ -42,9 +43,6 @@ const HAND_OVER_AGAIN: Duration = Duration::from_secs(2);
 
 /// Between two greetings of each other manager.
 const GREET_AGAIN: Duration = Duration::from_millis(500);
-
-/// Numbers of managers stay below 2^53, so that every JSON reader gets them right.
-const MAX_RAFT_ID: u64 = (1 << 53) - 1;
 
 /// Opens the log and starts taking part. A directory without a log gets one, with a raft id never used before.
 pub async fn start(
@@ -120,7 +118,7 @@ fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<Opened, OpenEr
     let newest = snapshots.newest()?;
     let log_config = LogConfig {
         dir: config.dir.clone(),
-        new_raft_id: rand::random_range(1..=MAX_RAFT_ID),
+        new_raft_id: new_raft_id(),
         snapshot: newest.as_ref().and_then(|s| s.meta.last_log_id),
         layer: config.layer.clone(),
     };
@@ -129,7 +127,7 @@ fn open(config: &RaftConfig, machine: Arc<dyn Machine>) -> Result<Opened, OpenEr
     Ok((keyring, log, store, disk, snapshots))
 }
 
-fn make_dir(dir: &Path) -> Result<(), OpenError> {
+pub(super) fn make_dir(dir: &Path) -> Result<(), OpenError> {
     let made = fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)

@@ -4,6 +4,7 @@
 
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::identity::{JoinToken, Membership, with_port};
+use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 use shoal_proto::wire::local_server::{Local, LocalServer};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -12,7 +13,7 @@ use tonic::{Request, Response, Status};
 use crate::kind::Kind;
 use crate::order::{
     Answer, Before, DaemonState, FormerMembership, InitOrder, JoinOrder, LeaveOrder, Order, Outcome,
-    RecoverOrder,
+    ReconnectOrder, RecoverOrder, RestoreOrder,
 };
 
 /// Orders that wait while one is carried out.
@@ -40,7 +41,8 @@ impl LocalService {
     /// For tonic.
     #[must_use]
     pub fn into_server(self) -> LocalServer<Self> {
-        LocalServer::new(self)
+        // A restore sends a whole snapshot in one message. Only root can reach this socket.
+        LocalServer::new(self).max_decoding_message_size(usize::MAX)
     }
 
     async fn order<T>(&self, make: impl FnOnce(Answer<T>) -> Order) -> Result<T, Status> {
@@ -81,12 +83,41 @@ impl Local for LocalService {
         request: Request<wire::JoinRequest>,
     ) -> Result<Response<wire::JoinResponse>, Status> {
         let order = join_order(request.into_inner())?;
-        let outcome: Outcome = self.order(|answer| Order::Join(order, answer)).await?;
-        Ok(Response::new(wire::JoinResponse {
-            cluster_id: outcome.membership.cluster.to_string(),
-            node_id: node_of(&outcome.membership),
-            already: outcome.before == Before::Already,
-            warnings: outcome.warnings,
+        self.order(|answer| Order::Join(order, answer))
+            .await
+            .map(join_response)
+    }
+
+    async fn reconnect(
+        &self,
+        request: Request<wire::ReconnectRequest>,
+    ) -> Result<Response<wire::JoinResponse>, Status> {
+        let request = request.into_inner();
+        let order = ReconnectOrder {
+            address: with_port(&request.address),
+            token: parse_token(&request.token)?,
+        };
+        self.order(|answer| Order::Reconnect(order, answer))
+            .await
+            .map(join_response)
+    }
+
+    async fn restore(
+        &self,
+        request: Request<wire::RestoreRequest>,
+    ) -> Result<Response<wire::RestoreResponse>, Status> {
+        let request = request.into_inner();
+        let order = RestoreOrder {
+            snapshot: request.snapshot,
+            backup_at: Timestamp::from_ms(request.backup_at_ms),
+            advertise: given(request.advertise),
+            dry_run: request.dry_run,
+        };
+        let restored = self.order(|answer| Order::Restore(order, answer)).await?;
+        Ok(Response::new(wire::RestoreResponse {
+            address: restored.address,
+            token: restored.token.reveal().to_string(),
+            warnings: restored.warnings,
         }))
     }
 
@@ -147,14 +178,24 @@ impl Local for LocalService {
     }
 }
 
+fn parse_token(text: &str) -> Result<JoinToken, Status> {
+    text.parse()
+        .map_err(|error| Status::invalid_argument(format!("{error}")))
+}
+
+fn join_response(outcome: Outcome) -> Response<wire::JoinResponse> {
+    Response::new(wire::JoinResponse {
+        cluster_id: outcome.membership.cluster.to_string(),
+        node_id: node_of(&outcome.membership),
+        already: outcome.before == Before::Already,
+        warnings: outcome.warnings,
+    })
+}
+
 fn join_order(request: wire::JoinRequest) -> Result<JoinOrder, Status> {
-    let token: JoinToken = request
-        .token
-        .parse()
-        .map_err(|error| Status::invalid_argument(format!("{error}")))?;
     Ok(JoinOrder {
         address: with_port(&request.address),
-        token,
+        token: parse_token(&request.token)?,
         labels: request.labels.into_iter().collect(),
         advertise: given(request.advertise),
         former: former(request.reset),

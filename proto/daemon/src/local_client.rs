@@ -4,16 +4,21 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::identity::{DialError, dial_local};
 use shoal_proto::wire;
 use shoal_proto::wire::local_client::LocalClient;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::kind::Kind;
-use crate::order::{LeaveOrder, RecoverOrder};
+use crate::order::{LeaveOrder, Phase, RecoverOrder, RestoreOrder};
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A daemon on this host.
 #[derive(Debug, Clone)]
@@ -38,6 +43,28 @@ pub enum CallError {
     /// The daemon's own words, which are made for operators.
     #[error("{}", .0.message())]
     Refused(Box<Status>),
+    /// The daemon accepted the request, but has not connected to its cluster in time.
+    #[error(
+        "{program} is not running in the cluster after {START_TIMEOUT:?} ({message}): see `journalctl -u {program}`",
+        program = .kind.program()
+    )]
+    NotRunning {
+        /// Which daemon.
+        kind: Kind,
+        /// Its last status.
+        message: String,
+    },
+}
+
+impl From<wire::JoinResponse> for Done {
+    fn from(response: wire::JoinResponse) -> Self {
+        Self {
+            cluster: response.cluster_id,
+            node: response.node_id,
+            already: response.already,
+            warnings: response.warnings,
+        }
+    }
 }
 
 impl From<Status> for CallError {
@@ -175,13 +202,52 @@ impl DaemonClient {
             reset: wish.reset,
             advertise: wish.advertise,
         };
-        let answer = self.0.join(request).await?.into_inner();
-        Ok(Done {
-            cluster: answer.cluster_id,
-            node: answer.node_id,
-            already: answer.already,
-            warnings: answer.warnings,
-        })
+        Ok(self.0.join(request).await?.into_inner().into())
+    }
+
+    /// Points the agent at another manager of its cluster.
+    ///
+    /// # Errors
+    /// When the agent or the manager refuses.
+    pub async fn reconnect(&mut self, address: String, token: String) -> Result<Done, CallError> {
+        let request = wire::ReconnectRequest { address, token };
+        Ok(self.0.reconnect(request).await?.into_inner().into())
+    }
+
+    /// Hands a backup to the manager, which writes it and then starts.
+    ///
+    /// # Errors
+    /// When the manager refuses or cannot write.
+    pub async fn restore(&mut self, order: RestoreOrder) -> Result<wire::RestoreResponse, CallError> {
+        let request = wire::RestoreRequest {
+            snapshot: order.snapshot,
+            backup_at_ms: order.backup_at.as_ms(),
+            advertise: order.advertise.unwrap_or_default(),
+            dry_run: order.dry_run,
+        };
+        Ok(self.0.restore(request).await?.into_inner())
+    }
+
+    /// Waits until the daemon on `socket` takes part in its cluster.
+    ///
+    /// # Errors
+    /// When it does not within a minute.
+    pub async fn wait_until_running(kind: Kind, socket: &Path) -> Result<(), CallError> {
+        let deadline = Instant::now() + START_TIMEOUT;
+        loop {
+            // A manager serves its socket with another server once it has started.
+            let status = async { Self::connect(kind, socket).await?.status().await };
+            let message = match timeout_at(deadline, status).await {
+                Ok(Ok(status)) if status.state == Phase::Running.as_str() => return Ok(()),
+                Ok(Ok(status)) => status.message,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => "it does not respond".to_owned(),
+            };
+            if Instant::now() + POLL_INTERVAL >= deadline {
+                return Err(CallError::NotRunning { kind, message });
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Leaves. Answers what of the cluster is left on this host.

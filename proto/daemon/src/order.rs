@@ -1,9 +1,11 @@
 //! What an operator on this host can order the daemon to do, and what the daemon says of itself. Values only.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::identity::{JoinToken, Membership};
+use shoal_proto::time::Timestamp;
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::sync::oneshot;
 use tonic::Status;
@@ -64,13 +66,20 @@ pub enum Order {
     Unlock(UnlockKey, Answer<()>),
     /// Go on without the other managers.
     Recover(RecoverOrder, Answer<()>),
+    /// Start a cluster from a backup.
+    Restore(RestoreOrder, Answer<Restored>),
+    /// Use another manager of the same cluster.
+    Reconnect(ReconnectOrder, Answer<Outcome>),
 }
 
 impl Order {
     /// Answers that it is not carried out, and why.
     pub fn refuse(self, words: &str) {
         match self {
-            Self::Init(_, answer) | Self::Join(_, answer) => refuse(answer, words),
+            Self::Init(_, answer) | Self::Join(_, answer) | Self::Reconnect(_, answer) => {
+                refuse(answer, words)
+            }
+            Self::Restore(_, answer) => refuse(answer, words),
             Self::Leave(_, answer) => refuse(answer, words),
             Self::Unlock(_, answer) | Self::Recover(_, answer) => refuse(answer, words),
         }
@@ -84,6 +93,45 @@ pub enum RecoverOrder {
     Ask,
     /// Do it.
     Forced,
+}
+
+/// Start a cluster from a backup.
+pub struct RestoreOrder {
+    /// The snapshot in the backup.
+    pub snapshot: Vec<u8>,
+    /// When the backup was taken.
+    pub backup_at: Timestamp,
+    /// The address or interface to advertise.
+    pub advertise: Option<String>,
+    /// Check everything and write nothing.
+    pub dry_run: bool,
+}
+
+/// Omits the snapshot, which holds the cluster's secrets.
+impl fmt::Debug for RestoreOrder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RestoreOrder").finish_non_exhaustive()
+    }
+}
+
+/// The result of a restore.
+#[derive(Debug)]
+pub struct Restored {
+    /// host:port of the restored manager.
+    pub address: String,
+    /// The worker token, with which agents reconnect.
+    pub token: JoinToken,
+    /// Warnings for the operator.
+    pub warnings: Vec<String>,
+}
+
+/// Point an agent at another manager of its cluster.
+#[derive(Debug)]
+pub struct ReconnectOrder {
+    /// host:port of the manager.
+    pub address: String,
+    /// A worker token, which also identifies the manager's CA.
+    pub token: JoinToken,
 }
 
 /// Where an order's answer goes.

@@ -223,10 +223,16 @@ impl Folder {
         Roots::from_pem(&pem).map_err(|source| FolderError::Certificate { path, source })
     }
 
+    /// Whether this role has a certificate here.
+    #[must_use]
+    pub fn has_certificate(&self, role: Role) -> bool {
+        self.certificate_file(role).exists()
+    }
+
     /// Whether this role has a certificate here, and its key elsewhere.
     #[must_use]
     pub fn lacks_key(&self, role: Role) -> bool {
-        self.certificate_file(role).exists() && !self.key_file(role).exists()
+        self.has_certificate(role) && !self.key_file(role).exists()
     }
 
     /// Takes away the key of this role, which is kept elsewhere from now on.
@@ -284,7 +290,7 @@ impl Folder {
         self.remove_key(role)?;
         let left = [Role::Worker, Role::Manager]
             .into_iter()
-            .any(|role| self.certificate_file(role).exists());
+            .any(|role| self.has_certificate(role));
         if left {
             return Ok(());
         }

@@ -12,7 +12,8 @@ use super::key::{KeyError, PrivateKey};
 use super::name::Role;
 use super::token::JoinToken;
 use crate::digest::Digest;
-use crate::wire;
+use crate::id::ClusterId;
+use crate::{level, wire};
 
 /// No certificate came of it.
 #[derive(Debug, thiserror::Error)]
@@ -45,6 +46,17 @@ pub enum JoinError {
     /// The answer is for another role or cluster.
     #[error("the manager's answer is a certificate of {0}, which was not asked for")]
     Other(super::name::Identity),
+    /// An agent was asked to reconnect to a cluster that is not its own.
+    #[error(
+        "this host is a node of cluster {own}, and that manager belongs to cluster {found}: to move the host there and remove \
+         its tasks, run `shoal-agent join --reset`"
+    )]
+    OtherCluster {
+        /// The agent's cluster.
+        own: ClusterId,
+        /// The manager's cluster.
+        found: ClusterId,
+    },
 }
 
 /// What the joiner says of itself.
@@ -106,7 +118,47 @@ pub async fn join_through(
 ) -> Result<Joined, JoinError> {
     check_role(token, role)?;
     let key = PrivateKey::generate()?;
+    let request = application(token, &key, applicant)?;
+    request_certificate(channel, request, key, role).await
+}
+
+/// Gets a new certificate for an agent's existing node id and key, from a manager that may not trust its current one: a
+/// restored cluster knows neither the nodes that joined nor the CA that was created after the backup.
+///
+/// # Errors
+/// When the manager belongs to another cluster, or refuses.
+pub async fn reconnect(
+    address: &str,
+    token: &JoinToken,
+    current: &Credentials,
+    applicant: Applicant,
+    has_manager: bool,
+) -> Result<Joined, JoinError> {
+    check_role(token, Role::Worker)?;
+    let pinned = dial_pinned(address, token.root(), None).await?;
+    if pinned.cluster != current.cluster() {
+        return Err(JoinError::OtherCluster {
+            own: current.cluster(),
+            found: pinned.cluster,
+        });
+    }
+    let key = PrivateKey::from_der(&current.key().to_der())?;
     let request = wire::IssueCertificateRequest {
+        reconnection: Some(wire::Reconnection {
+            node_id: current.identity().subject.id().to_string(),
+            has_manager,
+        }),
+        ..application(token, &key, applicant)?
+    };
+    request_certificate(pinned.channel, request, key, Role::Worker).await
+}
+
+fn application(
+    token: &JoinToken,
+    key: &PrivateKey,
+    applicant: Applicant,
+) -> Result<wire::IssueCertificateRequest, KeyError> {
+    Ok(wire::IssueCertificateRequest {
         token: token.reveal().to_string(),
         csr: key.request()?,
         hostname: applicant.hostname,
@@ -117,7 +169,17 @@ pub async fn join_through(
         labels: applicant.labels.into_iter().collect(),
         advertise: applicant.advertise,
         clock_ms: clock::now().as_ms(),
-    };
+        level: level::CURRENT,
+        reconnection: None,
+    })
+}
+
+async fn request_certificate(
+    channel: Channel,
+    request: wire::IssueCertificateRequest,
+    key: PrivateKey,
+    role: Role,
+) -> Result<Joined, JoinError> {
     let answer = wire::ca_client::CaClient::new(channel)
         .issue_certificate(request)
         .await?

@@ -48,7 +48,7 @@ pub use verify::VerifyError;
 // Joining. `join(addr, &token, Role::Worker, Applicant { … }, sibling).await?` gives credentials, managers and warnings;
 // `renew(channel, &credentials)` gives fresh ones. A manager's place in the Raft group: `ask_for_place`, `give_up_place`.
 #[cfg(feature = "wire")]
-pub use join::{Applicant, JoinError, Joined, accept_renewal, join, join_through, renew, renewal};
+pub use join::{Applicant, JoinError, Joined, accept_renewal, join, join_through, reconnect, renew, renewal};
 #[cfg(feature = "wire")]
 pub use place::{ask_for_place, give_up_place};
 pub use token::{InvalidToken, JoinToken, SECRET_LEN};

@@ -22,6 +22,10 @@ redacted! {
     UnlockKey { warnings }
     UnlockRequest {}
     BlobChunk {}
+    BackupChunk { total_bytes }
+    RestoreRequest { backup_at_ms, advertise, dry_run }
+    RestoreResponse { address, warnings }
+    ReconnectRequest { address }
     ContentChunk {}
     IssueCertificateRequest { hostname, labels, advertise, clock_ms }
     JoinRequest { address, labels, reset }

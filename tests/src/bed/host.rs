@@ -335,6 +335,24 @@ impl Host {
         read(&self.layout.inside(self.need_power()?, path))
     }
 
+    /// Copies a file in `/root` to the same place on another host.
+    pub fn copy_to(&self, other: &Self, name: &str) -> Result<()> {
+        other.put("/root/copy.base64", self.sh(&format!("base64 {name}"))?)?;
+        other.sh(&format!("base64 -d copy.base64 >{name}")).map(drop)
+    }
+
+    /// Runs a command that must fail, and returns its output.
+    pub fn refused(&self, command: &str) -> Result<String> {
+        let output = self.exec(command)?;
+        if output.success() {
+            return Err(BedError::Refused(format!(
+                "`{command}` succeeded: {}",
+                output.text()
+            )));
+        }
+        Ok(output.text())
+    }
+
     /// Kills the Engine with SIGKILL and keeps it down until [`Host::engine_start`]. Its containers' shims keep running.
     pub fn engine_kill(&self) -> Result<()> {
         let pid = self.unit_pid("docker")?;

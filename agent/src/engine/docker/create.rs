@@ -37,6 +37,7 @@ pub(super) fn body(
     let ports = plan.host_ports.iter().map(port_key).collect::<Vec<_>>();
     Ok(ContainerCreateBody {
         hostname: spec.hostname.clone(),
+        domainname: Some(spec.engine.domain_name.clone()).filter(|name| !name.is_empty()),
         user: spec.user.clone(),
         tty: Some(spec.tty),
         open_stdin: Some(spec.open_stdin),

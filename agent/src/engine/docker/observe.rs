@@ -121,6 +121,12 @@ pub(super) fn observed(seen: ContainerInspectResponse) -> Option<Observed> {
         way_out: pid.map_or(WayOut::Unknown, WayOut::of_process),
         addresses: addresses(&settings),
         host_ports: host_ports(&settings),
+        volumes: seen
+            .mounts
+            .into_iter()
+            .flatten()
+            .filter_map(|mount| mount.name)
+            .collect(),
     })
 }
 

@@ -35,6 +35,10 @@ pub(super) fn read(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> EngineOption
         storage: reader.text_map(s, "storage_opt"),
         runtime: text(reader, s, "runtime", engine::runtime),
         annotations: reader.text_map(s, "annotations"),
+        domain_name: match reader.text(s, "hostname") {
+            Some(_) => String::new(),
+            None => reader.text(s, "domainname").unwrap_or_default(),
+        },
     }
 }
 

@@ -94,18 +94,11 @@ fn cleared(entrypoint: Vec<String>) -> Vec<String> {
 
 /// `hostname:` with `domainname:` behind it, which is how a host knows its whole name.
 fn hostname(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<String> {
-    let hostname = reader.text(s, "hostname");
-    let Some(domain) = reader.text_at(s, "domainname") else {
-        return hostname;
-    };
-    if hostname.is_none() {
-        reader.error(
-            domain.place,
-            s.path.key("domainname"),
-            "needs a hostname: to stand behind",
-        );
-    }
-    hostname.map(|hostname| format!("{hostname}.{}", domain.value))
+    let hostname = reader.text(s, "hostname")?;
+    Some(match reader.text(s, "domainname") {
+        Some(domain) => format!("{hostname}.{domain}"),
+        None => hostname,
+    })
 }
 
 fn switches(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Switches {

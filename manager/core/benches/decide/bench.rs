@@ -61,6 +61,7 @@ impl Bench {
         let arch = ["aarch64", "x86_64", "x86_64", "x86_64"][rest % 4];
         let disk = ["ssd", "hdd", "hdd"][rest / 4 % 3];
         let description = NodeDescription {
+            level: shoal_proto::level::CURRENT,
             hostname: format!("n{number}"),
             os: "linux".to_owned(),
             arch: arch.to_owned(),

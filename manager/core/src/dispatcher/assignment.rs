@@ -11,11 +11,13 @@ use shoal_proto::registry::{Registry, registry_of};
 use shoal_proto::service::TaskTemplate;
 use shoal_proto::task::Task;
 use shoal_proto::view::View;
+use shoal_proto::volume::Volume;
 
 use super::content::{ContentRef, contents_of};
 use super::view::view_for;
 use crate::allocator::address::networks_named;
 use crate::orchestrator::slot::is_open;
+use crate::scheduler::volumes::node_bound;
 use crate::state::State;
 
 /// Everything a node must run at one index.
@@ -58,6 +60,9 @@ pub struct Assignment {
     pub default_log_driver: Arc<LogDriver>,
     /// Successors made in advance, to be started in order while no manager answers.
     pub spares: Vec<Assignment>,
+    /// The volumes that the task's node held at the last restore. They may have been deleted after the backup, and must not be
+    /// created empty.
+    pub required_volumes: Vec<String>,
 }
 
 /// What this node must run.
@@ -111,6 +116,7 @@ impl Assignment {
             && self.contents == other.contents
             && self.credential == other.credential
             && self.default_log_driver == other.default_log_driver
+            && self.required_volumes == other.required_volumes
             && self.spares.len() == other.spares.len()
             && self
                 .spares
@@ -152,7 +158,19 @@ pub(super) fn assignment(
             .flatten(),
         default_log_driver: Arc::clone(default_log_driver),
         spares: Vec::new(),
+        required_volumes: required_volumes(state, task, &revision.template),
     })
+}
+
+fn required_volumes(state: &State, task: &Task, template: &TaskTemplate) -> Vec<String> {
+    let Some(restore) = state.cluster().and_then(|cluster| cluster.restore) else {
+        return Vec::new();
+    };
+    let was_there = |volume: &Arc<Volume>| {
+        Some(volume.node) == task.plan.node && volume.meta.created_at < restore.restored_at
+    };
+    let names = node_bound(template).filter(|name| state.volumes_named(name).any(was_there));
+    names.map(str::to_owned).collect()
 }
 
 #[cfg(test)]

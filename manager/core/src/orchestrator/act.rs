@@ -20,7 +20,7 @@ use super::scope::{Scope, Standing};
 use super::slot::{Facts, is_open, still_there};
 use super::surge;
 use super::update::{self, Plan};
-use crate::scheduler::volumes::node_bound;
+use crate::scheduler::volumes::{moving, node_bound};
 use crate::state::State;
 
 /// What is said of a task on a node that is to be left, while the update has not come to it.
@@ -76,11 +76,38 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
             self.draft
                 .stop(extra.id, DesiredState::Shutdown, Reason::Superseded(kept));
         }
+        if self.stop_for_volume_move(facts) {
+            return;
+        }
         match (facts.main, facts.next) {
             (None, _) => self.fill(facts),
             (Some(main), None) => self.alone(facts, main),
             (Some(main), Some(next)) => self.pair(facts, main, next),
         }
+    }
+
+    /// Stops the slot's tasks that mount a volume which is being moved, and returns whether there are any. Their replacement
+    /// stays pending until the move ends.
+    fn stop_for_volume_move(&mut self, facts: &Facts<'a>) -> bool {
+        let state = self.scope.state;
+        let mut found = false;
+        for task in facts
+            .main
+            .into_iter()
+            .chain(facts.next)
+            .filter(|task| task.plan.node.is_some())
+        {
+            let template = state.template_of(task);
+            if let Some(volume) = template.and_then(|template| moving(state, template, task.plan.node)) {
+                self.draft.stop(
+                    task.id,
+                    DesiredState::Shutdown,
+                    Reason::VolumeMoving(volume.to_owned()),
+                );
+                found = true;
+            }
+        }
+        found
     }
 
     /// A slot nobody fills gets a task, unless its attempts are used up.

@@ -184,7 +184,8 @@ impl<'a> Scope<'a> {
             .and_then(|request| request.constraint(node))
             // Takes longest, and seldom matters.
             .filter(|_| !self.is_as_good(task))
-            .or_else(|| generic::vanished(node, &task.plan.given));
+            .or_else(|| generic::vanished(node, &task.plan.given))
+            .or_else(|| self.request(task.plan.revision)?.agent_level(node));
         match unmet {
             Some(obstacle) => Standing::Leaving(Reason::NodeUnsuitable(id, Box::new(obstacle))),
             None => Standing::Fine,

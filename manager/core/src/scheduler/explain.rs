@@ -70,6 +70,8 @@ fn kind(obstacle: &Obstacle) -> (u8, String) {
         } => (14, format!("{kind} {name}")),
         Obstacle::Thing { kind, name, .. } => (15, format!("{kind} {name}")),
         Obstacle::Skew { value, .. } => (16, value.clone()),
+        Obstacle::AgentTooOld { .. } => (17, String::new()),
+        Obstacle::VolumeMoving(volume) => (18, volume.clone()),
     }
 }
 

@@ -2,12 +2,13 @@
 //! They look at one node at a time and never rank.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use shoal_proto::constraint::{Constraint, parse, plain_arch};
 use shoal_proto::container::MountKind;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
+use shoal_proto::level;
 use shoal_proto::node::{Availability, Node, NodeState};
 use shoal_proto::reason::Obstacle;
 use shoal_proto::resources::Resources;
@@ -35,6 +36,8 @@ pub struct Request<'a> {
     plugins: Vec<(&'static str, &'a str)>,
     /// Only where the tasks must be spread evenly, and the other nodes are known.
     skew: Option<Skew>,
+    /// The level that the template needs. It is computed only when a node has an older agent.
+    level: OnceLock<u32>,
 }
 
 /// A constraint, or why its text is none.
@@ -48,6 +51,8 @@ pub enum Binding {
     Free,
     /// A node that holds all of these. There may be none.
     To(Vec<Held>),
+    /// No node, while the volume with this name is being moved.
+    Moving(String),
 }
 
 /// A volume with data that a task needs.
@@ -91,6 +96,7 @@ impl<'a> Request<'a> {
             constraints: Vec::with_capacity(template.placement.constraints.len()),
             plugins: plugins(template),
             skew: None,
+            level: OnceLock::new(),
         }
     }
 
@@ -158,6 +164,7 @@ impl<'a> Request<'a> {
         found.extend(self.failing(node));
         found.extend(self.platform(node));
         found.extend(self.lacking(node));
+        found.extend(self.agent_level(node));
         found.extend(bound(binding, view.id()));
         found.extend(shortages(view.shortfall(&self.demand, inherits)));
         found.extend(self.things(view, inherits));
@@ -167,12 +174,24 @@ impl<'a> Request<'a> {
         found
     }
 
-    /// What of the node itself, whatever runs there, is wrong for the task: constraints, platform, plugins.
+    /// What of the node itself, whatever runs there, is wrong for the task: constraints, platform, plugins, the agent's level.
     #[must_use]
     pub fn suitability(&self, node: &Node) -> Option<Obstacle> {
         self.constraint(node)
             .or_else(|| self.platform(node))
             .or_else(|| self.plugin(node))
+            .or_else(|| self.agent_level(node))
+    }
+
+    /// An older agent would ignore the options that it does not know, and start the container without them.
+    #[must_use]
+    pub fn agent_level(&self, node: &Node) -> Option<Obstacle> {
+        let supported = level::of_peer(node.status.description.as_ref()?.level);
+        if supported >= level::CURRENT {
+            return None;
+        }
+        let level = *self.level.get_or_init(|| level::required(self.template));
+        (level > supported).then_some(Obstacle::AgentTooOld { level })
     }
 
     /// All that it may ask of a node itself.
@@ -347,8 +366,10 @@ fn taken((port, holder): (u16, TaskId)) -> Obstacle {
 }
 
 fn bound(binding: &Binding, node: NodeId) -> Option<Obstacle> {
-    let Binding::To(volumes) = binding else {
-        return None;
+    let volumes = match binding {
+        Binding::Free => return None,
+        Binding::Moving(volume) => return Some(Obstacle::VolumeMoving(volume.clone())),
+        Binding::To(volumes) => volumes,
     };
     let elsewhere = volumes.iter().find(|held| !held.nodes.contains(&node))?;
     Some(Obstacle::VolumeElsewhere {

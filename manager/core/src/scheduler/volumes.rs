@@ -82,14 +82,32 @@ pub fn home_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Option<No
     Some(newest.map_or(home, |volume| volume.node))
 }
 
+/// A volume of the template that is being copied from or to `node`, or between any nodes if `node` is `None`.
+#[must_use]
+pub fn moving<'t>(state: &State, template: &'t TaskTemplate, node: Option<NodeId>) -> Option<&'t str> {
+    node_bound(template).find(|name| {
+        let mut moves = state.volumes_named(name).filter_map(|volume| volume.copying());
+        moves.any(|relocation| node.is_none_or(|node| [relocation.from, relocation.to].contains(&node)))
+    })
+}
+
 /// Where the task may go because of its data.
 #[must_use]
 pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Binding {
-    if matches!(task.plan.slot, SlotKey::Node(_)) || node_bound(template).next().is_none() {
+    if node_bound(template).next().is_none() {
         return Binding::Free;
     }
     let slot = draft.slot(task.plan.service, task.plan.slot);
-    let home = slot.and_then(|slot| home_of(draft.state, slot, template));
+    let home = match task.plan.slot {
+        SlotKey::Node(node) => Some(node),
+        SlotKey::Number(_) => slot.and_then(|slot| home_of(draft.state, slot, template)),
+    };
+    if let Some(volume) = moving(draft.state, template, home) {
+        return Binding::Moving(volume.to_owned());
+    }
+    if matches!(task.plan.slot, SlotKey::Node(_)) {
+        return Binding::Free;
+    }
     let was = slot.and_then(|slot| slot.home);
     let held = node_bound(template).filter_map(|name| {
         let volumes = draft.volumes_named(name);

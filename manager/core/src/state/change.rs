@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use serde::{Deserialize, Serialize};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, NodeId, RequestId, ServiceId, TaskId};
+use shoal_proto::level;
 use shoal_proto::node::{Node, NodeStatus};
 use shoal_proto::object::{Cause, Kind};
 use shoal_proto::service::{Protocol, Service};
@@ -18,12 +19,6 @@ use super::object::{Object, ObjectKey};
 
 /// Newest layout of proposals and snapshots that this build reads and writes.
 pub const FORMAT: u16 = 1;
-
-/// Newest cluster level this build understands.
-pub const LEVEL: u32 = 1;
-
-/// The level every cluster starts at.
-pub const LEVEL_MIN: u32 = 1;
 
 /// One entry of the log: groups that were decided at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,24 +38,17 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// A proposal at the lowest level; one that needs a higher one says so with [`Proposal::at_level`].
+    /// A proposal at the lowest level. [`State::encode_entry`](super::State::encode_entry) raises it to the cluster's.
     #[must_use]
     pub fn new(now: Timestamp, cause: Cause, groups: Vec<Group>) -> Self {
         Self {
             format: FORMAT,
-            level: LEVEL_MIN,
+            level: level::FIRST,
             request: None,
             now,
             cause,
             groups,
         }
-    }
-
-    /// The same at a level: never above the cluster's.
-    #[must_use]
-    pub fn at_level(mut self, level: u32) -> Self {
-        self.level = level;
-        self
     }
 
     /// The same under a request id, so that a repeat is answered and not carried out again.

@@ -1,12 +1,15 @@
-//! Proposals and snapshots as bytes: a header with format and level, then the content in compact form.
-//! What this build does not know is an error that says so; nothing is dropped. Fields that an older build did
-//! not write take their default, so stored types never skip a field when writing.
+//! Encodes proposals and snapshots: a header with the format and the level, then positional MessagePack.
+//!
+//! The content has exactly the fields of its level (see [`shoal_proto::level`]), and newer fields decode as their default. An
+//! unknown field, variant, format or level is an error, and is never dropped.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use shoal_proto::level::{self, Layout};
 
-use super::change::{FORMAT, LEVEL, Proposal};
+use super::change::{Change, FORMAT, Proposal};
 use super::limit::{ENTRY_BYTES_MAX, LimitError, within};
+use super::{LEVEL, Object, State};
 
 const HEADER_BYTES: usize = 6;
 
@@ -16,14 +19,9 @@ pub enum EncodeError {
     /// More than may be written at once.
     #[error(transparent)]
     Limit(#[from] LimitError),
-    /// The encoder refused.
-    #[error("cannot encode {what}")]
-    Encode {
-        /// What.
-        what: &'static str,
-        /// Why.
-        source: rmp_serde::encode::Error,
-    },
+    /// The content needs a higher level, or the encoder failed.
+    #[error(transparent)]
+    Content(#[from] level::EncodeError),
 }
 
 /// Why bytes could not be read. A manager that meets one stops rather than go on with half of it.
@@ -81,6 +79,23 @@ pub enum DecodeError {
     },
 }
 
+impl State {
+    /// Sets the proposal's level to the cluster's, and encodes it. An entry that raises the level has the new one, so that
+    /// older managers refuse the log from that entry on.
+    ///
+    /// # Errors
+    /// When the proposal exceeds a limit, or uses something that the cluster's level lacks.
+    pub fn encode_entry(&self, proposal: &mut Proposal) -> Result<Vec<u8>, EncodeError> {
+        let changes = proposal.groups.iter().flat_map(|group| &group.changes);
+        let written = changes.filter_map(|change| match change {
+            Change::Put(Object::Cluster(cluster)) => Some(cluster.level),
+            _ => None,
+        });
+        proposal.level = written.fold(self.level(), u32::max);
+        proposal.to_bytes()
+    }
+}
+
 impl Proposal {
     /// The bytes of one entry.
     ///
@@ -88,7 +103,7 @@ impl Proposal {
     /// When a limit is exceeded, [`ENTRY_BYTES_MAX`] among them.
     pub fn to_bytes(&self) -> Result<Vec<u8>, EncodeError> {
         self.check_limits()?;
-        let bytes = encode("proposal", self.level, self)?;
+        let bytes = encode(self.level, self)?;
         within("bytes of an entry", bytes.len(), ENTRY_BYTES_MAX)?;
         Ok(bytes)
     }
@@ -111,15 +126,11 @@ impl Proposal {
 }
 
 /// A header and the content.
-pub(super) fn encode<T: Serialize>(
-    what: &'static str,
-    level: u32,
-    content: &T,
-) -> Result<Vec<u8>, EncodeError> {
+pub(super) fn encode(level: u32, content: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
     let mut bytes = Vec::with_capacity(256);
     bytes.extend_from_slice(&FORMAT.to_be_bytes());
     bytes.extend_from_slice(&level.to_be_bytes());
-    rmp_serde::encode::write(&mut bytes, content).map_err(|source| EncodeError::Encode { what, source })?;
+    level::encode(&mut bytes, level, Layout::Positional, content)?;
     Ok(bytes)
 }
 

@@ -57,7 +57,7 @@ fn a_field_that_this_build_does_not_know_is_an_error_with_format_and_level() {
         kind: NewKind::First,
         later: None,
     };
-    let error = decode::<Old>("thing", &encode("thing", 1, &newer).unwrap()).unwrap_err();
+    let error = decode::<Old>("thing", &encode(1, &newer).unwrap()).unwrap_err();
     assert_eq!(
         error.to_string(),
         "thing of format 1 and level 1 holds what this build does not know"
@@ -67,7 +67,7 @@ fn a_field_that_this_build_does_not_know_is_an_error_with_format_and_level() {
 #[test]
 fn a_kind_that_this_build_does_not_know_is_an_error() {
     let newer = (1, NewKind::Second(3));
-    let bytes = encode("thing", 1, &newer).unwrap();
+    let bytes = encode(1, &newer).unwrap();
     assert!(matches!(
         decode::<Old>("thing", &bytes),
         Err(DecodeError::Unknown { .. })
@@ -80,7 +80,7 @@ fn a_field_that_an_older_build_did_not_write_takes_its_default() {
         a: 1,
         kind: OldKind::First,
     };
-    let (_, newer) = decode::<New>("thing", &encode("thing", 1, &older).unwrap()).unwrap();
+    let (_, newer) = decode::<New>("thing", &encode(1, &older).unwrap()).unwrap();
     assert_eq!(
         newer,
         New {
@@ -97,9 +97,10 @@ fn newer_formats_and_levels_are_refused_with_both_numbers() {
     bytes[..2].copy_from_slice(&(FORMAT + 1).to_be_bytes());
     let error = Proposal::from_bytes(&bytes).unwrap_err().to_string();
     assert!(error.contains("format 2") && error.contains("up to 1"), "{error}");
-    let bytes = proposal().at_level(LEVEL + 1).to_bytes().unwrap();
+    let level = LEVEL + 1;
+    let bytes = Proposal { level, ..proposal() }.to_bytes().unwrap();
     let error = Proposal::from_bytes(&bytes).unwrap_err().to_string();
-    assert!(error.contains("level 2") && error.contains("up to 1"), "{error}");
+    assert!(error.contains("level 3") && error.contains("up to 2"), "{error}");
 }
 
 #[test]

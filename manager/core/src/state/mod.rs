@@ -45,7 +45,7 @@ use answer::Answers;
 pub use answer::{Answer, Effect, GroupResult, Written};
 pub use apply::Applied;
 use blob::Blob;
-pub use change::{Change, FORMAT, Group, Guard, LEVEL, LEVEL_MIN, Proposal};
+pub use change::{Change, FORMAT, Group, Guard, Proposal};
 pub use conflict::Conflict;
 pub use diff::Difference;
 pub use encode::{DecodeError, EncodeError};
@@ -53,6 +53,7 @@ pub use event::Event;
 use index::Indexes;
 pub use index::fold_name;
 pub use object::{Object, ObjectKey};
+pub use shoal_proto::level::CURRENT as LEVEL;
 pub use table::Table;
 
 /// Everything the managers agree on. Clone it to look at one moment without a lock.

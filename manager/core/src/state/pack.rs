@@ -19,7 +19,7 @@ impl Proposal {
         let mut proposals = Vec::new();
         let (mut batch, mut objects, mut bytes) = (Vec::new(), 0, 0);
         for group in groups {
-            let size = encode("group", 0, &group)?.len();
+            let size = encode(super::LEVEL, &group)?.len();
             within("bytes of a group", size, GROUPS_BYTES_MAX)?;
             let full = objects + group.changes.len() > TRANSACTION_OBJECTS_MAX
                 || bytes + size > GROUPS_BYTES_MAX

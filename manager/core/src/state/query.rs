@@ -23,7 +23,6 @@ use shoal_proto::volume::Volume;
 
 use super::State;
 use super::blob::Blob;
-use super::change::LEVEL_MIN;
 use super::index::{fold_name, page_of};
 use super::object::{Object, ObjectKey};
 
@@ -71,7 +70,16 @@ impl State {
     /// The cluster's level: 1 before there is a cluster.
     #[must_use]
     pub fn level(&self) -> u32 {
-        self.cluster.as_ref().map_or(LEVEL_MIN, |cluster| cluster.level)
+        self.cluster
+            .as_ref()
+            .map_or(shoal_proto::level::FIRST, |cluster| cluster.level)
+    }
+
+    /// Whether scheduling is paused after a restore.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        let restore = self.cluster.as_ref().and_then(|cluster| cluster.restore);
+        restore.is_some_and(|restore| restore.paused)
     }
 
     /// Any object by its key.

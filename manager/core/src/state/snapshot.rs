@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RequestId;
+use shoal_proto::level::{self, Layout};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
 
@@ -53,7 +54,7 @@ impl State {
                 .map(|(request, answer)| (request, answer.clone()))
                 .collect(),
         };
-        encode("snapshot", self.level(), &snapshot)
+        encode(self.level(), &snapshot)
     }
 
     /// Reads a whole state.
@@ -118,7 +119,9 @@ impl State {
                 bytes.extend(so_far.as_bytes());
             }
             let left = event.after().ok_or_else(|| event.key());
-            rmp_serde::encode::write(&mut bytes, &left).expect("objects can always be encoded");
+            // Managers of different releases must compute the same checksum. The encoding fails only in a dry run with
+            // content above the cluster's level, whose checksum is never used.
+            let _dry_run = level::encode(&mut bytes, self.level(), Layout::Positional, &left);
         }
         self.trail = Digest::of(&bytes);
     }

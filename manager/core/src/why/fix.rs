@@ -158,7 +158,10 @@ impl Candidate {
         (obstacle, side): (&Obstacle, Side),
     ) -> Option<()> {
         self.weight += match obstacle {
-            Obstacle::NoAgent | Obstacle::VolumeElsewhere { .. } => return None,
+            Obstacle::NoAgent
+            | Obstacle::AgentTooOld { .. }
+            | Obstacle::VolumeElsewhere { .. }
+            | Obstacle::VolumeMoving(_) => return None,
             Obstacle::Drained if view.node.plan.removing_since.is_some() => return None,
             Obstacle::Paused | Obstacle::Drained => {
                 self.node.availability = Some(Availability::Active);

@@ -48,6 +48,7 @@ impl<'a> Look<'a> {
             said.judge(self, waiting);
             let first = std::mem::replace(&mut said.summary, summary);
             said.facts.push(format!("{name} {first}"));
+            said.facts.extend(task::lost_volumes(self, waiting));
         }
         Some(said)
     }

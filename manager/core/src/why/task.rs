@@ -9,9 +9,10 @@ use shoal_proto::time::Timestamp;
 
 use super::verdict::{Asked, VERDICTS_MAX};
 use super::{Explanation, Look, cause, fix, words};
+use crate::orchestrator::evict::is_lost;
 use crate::orchestrator::slot::is_open;
 use crate::orchestrator::{crash_loop, restart};
-use crate::scheduler::needs_node;
+use crate::scheduler::{needs_node, volumes};
 use crate::state::State;
 
 impl<'a> Look<'a> {
@@ -26,11 +27,35 @@ impl<'a> Look<'a> {
             causes: cause::of_task(self, task),
             ..Explanation::default()
         };
+        said.facts.extend(lost_volumes(self, task));
         if needs_node(task) {
             said.judge(self, task);
         }
         Some(said)
     }
+}
+
+/// How to replace each volume that the task waits for on a node that is down or removed.
+pub(super) fn lost_volumes(look: &Look<'_>, task: &Task) -> Vec<String> {
+    let state = look.state;
+    let slot = state
+        .slot(task.plan.service, task.plan.slot)
+        .filter(|_| task.plan.desired.wants_to_run());
+    let Some((slot, template)) = slot.zip(state.template_of(task)) else {
+        return Vec::new();
+    };
+    let home = volumes::home_of(state, slot, template)
+        .filter(|home| state.node(*home).is_none_or(|node| is_lost(node)));
+    let hint = |(home, volume)| {
+        let node = look.node_name(home);
+        format!(
+            "if node {node} does not return, restore its volume with `shoal volume restore --node NODE {volume} FILE`"
+        )
+    };
+    volumes::node_bound(template)
+        .filter_map(|volume| Some((home?, volume)))
+        .map(hint)
+        .collect()
 }
 
 impl Explanation {
@@ -98,7 +123,7 @@ pub(super) fn line(look: &Look<'_>, task: &Task) -> String {
     match state {
         TaskState::New | TaskState::Pending => "waits for the leader to look at it".to_owned(),
         TaskState::Running => format!("runs{place} for {since}"),
-        TaskState::Ready => format!("prepared{place} for {since}"),
+        TaskState::Ready => format!("prepared{place} for {since}{said}"),
         state => format!("{state}{place} for {since}{said}"),
     }
 }

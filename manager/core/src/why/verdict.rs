@@ -193,6 +193,16 @@ fn say(look: &Look<'_>, node: &Node, obstacle: &Obstacle, shortfalls: &[Shortfal
             format!("not ready: {state} for {since}")
         }
         (Obstacle::NoAgent, _) => "no agent: it takes no tasks".to_owned(),
+        (Obstacle::AgentTooOld { level }, _) => {
+            let version = node
+                .status
+                .description
+                .as_ref()
+                .map_or("", |known| &known.agent_version);
+            format!(
+                "the service needs level {level}, which agent {version} does not support: upgrade Shoal on this node"
+            )
+        }
         (Obstacle::MaxReplicas { limit }, _) => {
             format!("max_replicas_per_node: it holds {limit} of {limit} already")
         }

@@ -8,14 +8,14 @@ use shoal_proto::digest::Digest;
 use shoal_proto::identity::{Caller, Identity, Standing, Subject, Validity, Who};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
-use shoal_proto::wire;
+use shoal_proto::{level, wire};
 use tonic::Status;
 
 use super::{ATTEMPTS, CaService, is_conflict, managers, now, refused};
 use crate::api::fault;
 use crate::ca::{
-    Admission, Application, Authority, AuthorityError, Held, PublicKey, Refusal, admit, moment, rotation,
-    standing,
+    Admission, Application, Authority, AuthorityError, Held, PublicKey, Reconnection, Refusal, admit, moment,
+    rotation, standing,
 };
 
 impl CaService {
@@ -66,7 +66,19 @@ impl CaService {
                     .map_err(|error| Status::invalid_argument(format!("{error}")))?,
             ),
         };
+        let reconnection = request.reconnection.map(|claim| {
+            let node = claim
+                .node_id
+                .parse()
+                .map_err(|error| Status::invalid_argument(format!("{error}")))?;
+            Ok::<_, Status>(Reconnection {
+                node,
+                has_manager: claim.has_manager,
+            })
+        });
         Ok(Application {
+            level: level::of_peer(request.level),
+            reconnection: reconnection.transpose()?,
             token,
             key,
             caller: self.voucher(caller)?,

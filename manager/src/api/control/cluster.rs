@@ -13,10 +13,10 @@ use shoal_proto::task::TaskState;
 use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
 
-use super::{Answer, spare};
+use super::{Answer, resume, spare, upgrade};
 use crate::api::Api;
 use crate::api::read::{Freshness, View};
-use crate::api::write::{Intent, Outcome, check_version, open};
+use crate::api::write::{Intent, Outcome, check_version, client_level, keep_newer_fields, open};
 use crate::ca::{Authority, kept, open_token, requested_token, reusable_token, rotate_token, rotation};
 use crate::raft::{Manager, RaftMetrics};
 
@@ -73,6 +73,7 @@ pub(super) async fn status(
         answered_by: api.inner.node.to_string(),
         version: cluster.meta.version,
         spare,
+        paused: resume::status(api, &view.state, !asked.brief && !asked.stale).await,
         autolock: cluster.autolock.key.is_some(),
         ca: Some(wire::CaStatus {
             roots: cluster.roots_pem(),
@@ -123,7 +124,10 @@ pub(super) fn managers(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
         } else {
             peer.and_then(|p| p.matched_index)
         };
+        let (version, level) = api.inner.raft.release_of(manager.raft_id).unwrap_or_default();
         wire::ManagerStatus {
+            version,
+            level,
             node_id: manager.node.clone(),
             hostname: hostname(&manager.node).unwrap_or_default(),
             addr: manager.address.clone(),
@@ -192,19 +196,28 @@ fn warnings(api: &Api, view: &View, managers: &[wire::ManagerStatus]) -> Vec<Str
     warnings.extend(warn::warnings(&view.state));
     warnings.extend(lagging(api, view));
     warnings.extend(api.inner.sessions.warnings());
-    warnings.extend(strays(api, &view.state));
+    warnings.extend(network_problems(&view.state));
+    warnings.extend(upgrade::reminder(&view.state, managers));
+    if !view.state.is_paused() {
+        warnings.extend(strays(api, &view.state));
+    }
     warnings
+}
+
+fn network_problems(state: &State) -> impl Iterator<Item = String> {
+    let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);
+    ready.filter_map(|node| {
+        let problem = node.status.description.as_ref()?.network_problems.first()?;
+        Some(format!(
+            "tasks on node {} may be unreachable: {problem}; see `shoal network doctor`",
+            node.name()
+        ))
+    })
 }
 
 fn strays(api: &Api, state: &State) -> impl Iterator<Item = String> {
     state.nodes().filter_map(|node| {
-        let tasks: Vec<_> = api
-            .inner
-            .sessions
-            .strays(node.id)
-            .iter()
-            .map(ToString::to_string)
-            .collect();
+        let tasks: Vec<_> = api.inner.sessions.strays(node.id).into_values().collect();
         let way_out = "deploy again what is missing, then `shoal cluster purge` removes them";
         let (name, tasks) = (node.name(), tasks.join(", "));
         (!tasks.is_empty())
@@ -239,8 +252,10 @@ fn lagging(api: &Api, view: &View) -> Vec<String> {
 }
 
 pub(super) async fn update(api: &Api, request: Request<wire::UpdateClusterRequest>) -> Answer<wire::Done> {
+    let level = client_level(&request);
     let (caller, asked) = open(request)?;
     let spec = asked.spec.ok_or_else(|| Invalid::new("spec", "is missing"))?;
+    let spec = keep_newer_fields(&api.inner.machine.state().cluster_spec().into(), spec, level)?;
     let spec = ClusterSpec::try_from(spec).map_err(|error| error.within("spec"))?;
     let intent = Intent::new(&caller, &asked.request_id, "cluster update".to_owned())?;
     let outcome = api

@@ -6,9 +6,9 @@ use shoal_proto::wire::control_server::Control;
 use tonic::{Request, Streaming};
 
 use super::{
-    Answer, Answers, ControlService, cluster, cluster_keys, config, content, diagnosis, image_send, measure,
-    network, node, node_remove, rebalance, registry, secret, service, simulate, stack, stack_detail,
-    stack_pull, task, volume, volume_copy, why,
+    Answer, Answers, ControlService, backup, cluster, cluster_keys, config, content, diagnosis, image_send,
+    measure, network, node, node_remove, rebalance, registry, resume, secret, service, simulate, stack,
+    stack_detail, stack_pull, task, upgrade, volume, volume_copy, volume_move, why,
 };
 use crate::api::{blob, exec, logs, watch};
 
@@ -17,6 +17,7 @@ impl Control for ControlService {
     type ReadServiceLogsStream = Answers<wire::LogLine>;
     type ExecStream = Answers<wire::ExecDown>;
     type BackupVolumeStream = Answers<wire::VolumePiece>;
+    type BackupClusterStream = Answers<wire::BackupChunk>;
     type WatchStream = Answers<wire::WatchEvent>;
     type PullStackStream = Answers<wire::ImagePulled>;
 
@@ -45,6 +46,28 @@ impl Control for ControlService {
 
     async fn purge_cluster(&self, request: Request<wire::PurgeClusterRequest>) -> Answer<wire::Done> {
         cluster::purge(&self.0, request).await
+    }
+
+    async fn finish_upgrade(&self, request: Request<wire::FinishUpgradeRequest>) -> Answer<wire::Done> {
+        upgrade::finish(&self.0, request).await
+    }
+
+    async fn backup_cluster(
+        &self,
+        request: Request<wire::BackupClusterRequest>,
+    ) -> Answer<Self::BackupClusterStream> {
+        backup::stream(&self.0, request).await
+    }
+
+    async fn resume_scheduling(&self, request: Request<wire::ResumeSchedulingRequest>) -> Answer<wire::Done> {
+        resume::resume(&self.0, request).await
+    }
+
+    async fn move_volumes(
+        &self,
+        request: Request<wire::MoveVolumesRequest>,
+    ) -> Answer<wire::MoveVolumesResponse> {
+        volume_move::handle(&self.0, request).await
     }
 
     async fn list_nodes(&self, request: Request<wire::ListRequest>) -> Answer<wire::ListNodesResponse> {

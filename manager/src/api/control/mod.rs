@@ -1,5 +1,6 @@
 //! `shoal.v1.Control`: what operators ask. The door has one line per method; each thing's handlers are in its own file.
 
+mod backup;
 mod cluster;
 mod cluster_keys;
 mod config;
@@ -17,6 +18,7 @@ mod node_remove;
 mod node_role;
 mod rebalance;
 mod registry;
+mod resume;
 mod secret;
 mod service;
 mod simulate;
@@ -28,9 +30,12 @@ mod stack_places;
 mod stack_pull;
 mod taken_ports;
 mod task;
+mod upgrade;
 mod volume;
 mod volume_copy;
 mod volume_found;
+mod volume_move;
+mod volume_mover;
 mod volume_rows;
 mod why;
 
@@ -40,8 +45,10 @@ use futures::Stream;
 use tonic::{Response, Status};
 
 use super::Api;
+pub(crate) use backup::BACKUPS_MAX;
 pub(crate) use simulate::SIMULATIONS_MAX;
 pub(crate) use task::{Progress, Runs, progress, row as task_row, service_or_task};
+pub(super) use volume_mover::run as move_volumes;
 
 /// Serves operators.
 #[derive(Clone)]

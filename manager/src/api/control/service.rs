@@ -11,6 +11,7 @@ use shoal_core::service::steer;
 use shoal_core::service::{Planned, doubts};
 use shoal_core::state::{Group, ObjectKey, State};
 use shoal_proto::id::ServiceId;
+use shoal_proto::level;
 use shoal_proto::object::Kind;
 use shoal_proto::service::{Mode, Revision, Service, ServiceSpec, SlotKey};
 use shoal_proto::task::{Task, TaskState};
@@ -23,7 +24,7 @@ use super::{Answer, registry, taken_ports};
 use crate::api::fault::refused;
 use crate::api::filters::Filters;
 use crate::api::read::Freshness;
-use crate::api::write::{Intent, Outcome, check_version, open};
+use crate::api::write::{Intent, Outcome, check_version, client_level, keep_newer_fields, open};
 use crate::api::{Api, refs};
 
 /// Services of one call of scale.
@@ -214,11 +215,29 @@ fn warned(answer: Answer<wire::ServiceWritten>, warnings: Vec<String>) -> Answer
     Ok(answer)
 }
 
+fn stored_spec(state: &State, reference: &str) -> Option<wire::ServiceSpec> {
+    let service = refs::service_or_removed(state, reference).ok()?;
+    Some(wire::ServiceSpec {
+        name: service.name.clone(),
+        settings: Some((&service.settings).into()),
+        template: Some(state.revision(service.revision)?.template.as_ref().into()),
+    })
+}
+
 pub(super) async fn update(
     api: &Api,
     request: Request<wire::UpdateServiceRequest>,
 ) -> Answer<wire::ServiceWritten> {
-    let (caller, asked) = open(request)?;
+    let level = client_level(&request);
+    let (caller, mut asked) = open(request)?;
+    if level < level::CURRENT
+        && let Some(stored) = stored_spec(&api.inner.machine.state(), &asked.r#ref)
+    {
+        asked.spec = asked
+            .spec
+            .map(|spec| keep_newer_fields(&stored, spec, level))
+            .transpose()?;
+    }
     let spec = read_spec(asked.spec)?;
     let intent = Intent::new(
         &caller,

@@ -118,10 +118,19 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
         &asked_for.request_id,
         format!("volume rm {}", asked_for.name),
     )?;
-    let row = meant(api, (&asked_for.name, &asked_for.node)).await?;
+    let row = meant(api, (&asked_for.name, &asked_for.node), Candidates::All).await?;
     let node = node_of(&row)?;
     let used = |state: &State| match volume_rows::user(state, &row.name, node) {
         Some(task) => Err(in_use(&row, &format!("task {task}"))),
+        None if state
+            .volumes_named(&row.name)
+            .any(|volume| volume.copying().is_some()) =>
+        {
+            Err(Status::failed_precondition(format!(
+                "volume {0} is being moved: wait, or run `shoal volume move --cancel {0}`",
+                row.name
+            )))
+        }
         None => Ok(()),
     };
     used(&api.inner.machine.state())?;
@@ -142,23 +151,43 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
         })
         .await?;
     if row.seen.is_some() {
-        let question = Question::RemoveVolume(wire::RemoveVolumeOnNode {
-            name: row.name.clone(),
-        });
-        let removed = asked(api, node, (question, REMOVE_WAIT), |_| {}).await;
-        removed.map_err(|why| {
+        remove_on_node(api, node, &row.name).await.map_err(|why| {
             Status::failed_precondition(format!("node {} keeps volume {}: {why}", row.hostname, row.name))
         })?;
     }
     Ok(Response::new(outcome.done()))
 }
 
+/// Deletes a volume and its data on one node.
+pub(super) async fn remove_on_node(api: &Api, node: NodeId, name: &str) -> Result<(), String> {
+    let question = Question::RemoveVolume(wire::RemoveVolumeOnNode {
+        name: name.to_owned(),
+    });
+    asked(api, node, (question, REMOVE_WAIT), |_| {}).await
+}
+
+/// Which volumes a name can refer to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Candidates {
+    All,
+    /// The record of a removed node counts only if no member has a volume of that name.
+    PreferMembers,
+}
+
 /// The volume that is meant, by its name and maybe its node. One whose node is silent is refused.
-pub(super) async fn meant(api: &Api, wanted: (&str, &str)) -> Result<wire::VolumeRow, Status> {
+pub(super) async fn meant(
+    api: &Api,
+    wanted: (&str, &str),
+    candidates: Candidates,
+) -> Result<wire::VolumeRow, Status> {
     let view = api.view(Freshness::Linearizable).await?;
     let heard = ask_all(api, &view.state, false).await;
     let silent = silent(&view.state, &heard);
-    let rows = volume_rows::rows(&view.state, heard);
+    let mut rows = volume_rows::rows(&view.state, heard);
+    let is_on_member = |row: &wire::VolumeRow| row.name == wanted.0 && !row.hostname.is_empty();
+    if candidates == Candidates::PreferMembers && rows.iter().any(is_on_member) {
+        rows.retain(is_on_member);
+    }
     let row = volume_rows::only(rows, &silent, wanted)?;
     if row.answered || row.hostname.is_empty() {
         return Ok(row);

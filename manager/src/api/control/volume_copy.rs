@@ -22,7 +22,7 @@ pub(super) async fn backup(
 ) -> Answer<Answers<wire::VolumePiece>> {
     let operator = operator(&request)?;
     let asked = request.into_inner();
-    let row = volume::meant(api, (&asked.name, &asked.node)).await?;
+    let row = volume::meant(api, (&asked.name, &asked.node), volume::Candidates::PreferMembers).await?;
     tracing::info!(
         operator,
         volume = row.name,
@@ -52,7 +52,7 @@ pub(super) fn operator<T>(request: &Request<T>) -> Result<String, Status> {
 }
 
 /// The words of a backup.
-struct Backup;
+pub(super) struct Backup;
 
 impl Talk for Backup {
     type Said = ();
@@ -71,7 +71,7 @@ impl Talk for Backup {
 }
 
 /// The words of a restore.
-struct Restore;
+pub(super) struct Restore;
 
 impl Talk for Restore {
     type Said = wire::RestoreVolumeUp;
@@ -160,11 +160,12 @@ fn user(state: &State, name: &str) -> Option<ServiceId> {
 
 /// Where the volume is, or is to be.
 async fn place(api: &Api, start: &wire::RestoreVolumeStart) -> Result<NodeId, Status> {
-    let missing = match volume::meant(api, (&start.name, &start.node)).await {
-        Ok(row) => return node_of(&row),
-        Err(status) if status.code() == tonic::Code::NotFound => status,
-        Err(status) => return Err(status),
-    };
+    let missing =
+        match volume::meant(api, (&start.name, &start.node), volume::Candidates::PreferMembers).await {
+            Ok(row) => return node_of(&row),
+            Err(status) if status.code() == tonic::Code::NotFound => status,
+            Err(status) => return Err(status),
+        };
     let state = api.inner.machine.state();
     if !start.node.is_empty() {
         return Ok(refs::node(&state, &start.node)?.id);

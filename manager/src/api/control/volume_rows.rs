@@ -87,7 +87,13 @@ pub(super) fn only(
     match (found.pop(), found.is_empty()) {
         (Some(row), true) => Ok(row),
         (Some(last), false) => {
-            let nodes = found.iter().chain([&last]).map(|row| row.hostname.as_str());
+            let nodes = found.iter().chain([&last]).map(|row| {
+                if row.hostname.is_empty() {
+                    format!("{} (removed)", row.node_id)
+                } else {
+                    row.hostname.clone()
+                }
+            });
             let nodes = nodes.collect::<Vec<_>>().join(", ");
             let text =
                 format!("volume {name} is on several nodes, each with data of its own: {nodes}; say --node");

@@ -8,7 +8,7 @@ use shoal_core::why::amount::{Amount, Shortfall};
 use shoal_core::why::{Cause, Explanation, Fix, LISTED_MAX, Look, Matter, Verdict};
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::node::Node;
-use shoal_proto::wire;
+use shoal_proto::{level, wire};
 use tonic::{Code, Request, Status};
 
 use super::{Answer, node, task};
@@ -204,10 +204,16 @@ fn message(view: &View, about: About, said: Explanation) -> wire::Explanation {
 }
 
 fn verdict(said: Verdict) -> wire::NodeVerdict {
+    let is_known_to_all = |obstacle: &&_| level::required(obstacle) == level::FIRST;
     wire::NodeVerdict {
         node_id: said.node.to_string(),
         hostname: said.name,
-        obstacles: said.obstacles.iter().map(Into::into).collect(),
+        obstacles: said
+            .obstacles
+            .iter()
+            .filter(is_known_to_all)
+            .map(Into::into)
+            .collect(),
         words: said.words,
         shortfalls: said.shortfalls.iter().map(shortfall).collect(),
     }

@@ -105,7 +105,7 @@ pub(super) async fn announce(api: &Api, node: NodeId, hello: &Hello) -> Result<u
         .node(node)
         .ok_or_else(|| Status::permission_denied(format!("node {node} is not a member")))?;
     let arrival = liveness::Arrival {
-        description: hello.description.clone(),
+        description: hello.description.clone().for_level(state.level()),
         boot_id: hello.boot_id.clone(),
         addr: hello.address.or(stored.status.addr),
     };
@@ -117,7 +117,7 @@ pub(super) async fn announce(api: &Api, node: NodeId, hello: &Hello) -> Result<u
         actor: Actor::Node(node),
         action: "session".to_owned(),
     };
-    let reply = api.propose(&Proposal::new(now, cause, vec![group])).await?;
+    let reply = api.propose(Proposal::new(now, cause, vec![group])).await?;
     for result in &reply.results {
         result.as_ref().map_err(fault::refused)?;
     }

@@ -3,16 +3,16 @@
 use shoal_core::dispatcher::assignment::{Assignment, AssignmentSet};
 use shoal_core::dispatcher::difference::Difference;
 use shoal_proto::view::ViewChange;
-use shoal_proto::wire;
+use shoal_proto::{level, wire};
 
 /// The whole set: it replaces what the agent has.
-pub(super) fn complete(set: &AssignmentSet) -> wire::Assignments {
+pub(super) fn complete(set: &AssignmentSet, agent_level: u32) -> wire::Assignments {
     wire::Assignments {
         cluster_id: set.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
         incarnation: set.incarnation,
         index: set.index,
         complete: true,
-        tasks: set.tasks.values().map(task).collect(),
+        tasks: tasks(set.tasks.values(), agent_level),
         removed_tasks: Vec::new(),
         networks: set
             .networks
@@ -25,7 +25,7 @@ pub(super) fn complete(set: &AssignmentSet) -> wire::Assignments {
 }
 
 /// What changed.
-pub(super) fn increment(difference: &Difference) -> wire::Assignments {
+pub(super) fn increment(difference: &Difference, agent_level: u32) -> wire::Assignments {
     wire::Assignments {
         cluster_id: difference
             .cluster
@@ -34,7 +34,7 @@ pub(super) fn increment(difference: &Difference) -> wire::Assignments {
         incarnation: difference.incarnation,
         index: difference.index,
         complete: false,
-        tasks: difference.tasks.iter().map(task).collect(),
+        tasks: tasks(difference.tasks.iter(), agent_level),
         removed_tasks: difference.removed_tasks.iter().map(ToString::to_string).collect(),
         networks: difference
             .networks
@@ -48,6 +48,19 @@ pub(super) fn increment(difference: &Difference) -> wire::Assignments {
             .collect(),
         view: (!difference.view.is_empty()).then(|| (&difference.view).into()),
     }
+}
+
+/// Withholds a task that the agent would start without some of its options. The scheduler places none there, but an agent may
+/// be downgraded afterwards.
+fn tasks<'a>(
+    assignments: impl Iterator<Item = &'a Assignment>,
+    agent_level: u32,
+) -> Vec<wire::TaskAssignment> {
+    let is_safe = |assignment: &&Assignment| {
+        !assignment.task.plan.desired.wants_to_run()
+            || level::missing_at(agent_level, &assignment.template).is_none()
+    };
+    assignments.filter(is_safe).map(task).collect()
 }
 
 fn task(assignment: &Assignment) -> wire::TaskAssignment {
@@ -75,5 +88,6 @@ fn task(assignment: &Assignment) -> wire::TaskAssignment {
             }),
         default_log_driver: Some(assignment.default_log_driver.as_ref().into()),
         spares: assignment.spares.iter().map(task).collect(),
+        required_volumes: assignment.required_volumes.clone(),
     }
 }

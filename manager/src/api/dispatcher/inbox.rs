@@ -1,12 +1,15 @@
 //! What an agent says in a session: replicated states go to the queue, the others to what the leader has seen.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use shoal_core::dispatcher::report::{Obeyed, Verdict, is_stray, judge};
 use shoal_core::dispatcher::seen::{EngineVoice, Progress, is_transient};
 use shoal_core::state::State;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal};
 use shoal_proto::id::{NodeId, SessionId, TaskId};
-use shoal_proto::limits::LIST_ENTRIES_MAX;
-use shoal_proto::node::{HOST_SHUTDOWN, NodeDescription};
+use shoal_proto::limits::{KEY_BYTES_MAX, LIST_ENTRIES_MAX};
+use shoal_proto::node::{HOST_SHUTDOWN, Node, NodeDescription};
 use shoal_proto::object::{Actor, Cause};
 use shoal_proto::task::{TaskState, TaskStatus};
 use shoal_proto::wire::{self, Invalid, session_up::Message};
@@ -24,11 +27,13 @@ pub(super) struct Inbox {
     pub(super) epoch: u64,
     /// What the agent had obeyed when it came.
     pub(super) obeyed: Obeyed,
+    /// The newest description from the agent.
+    pub(super) description: NodeDescription,
 }
 
 impl Inbox {
     /// Takes one message; answers verdicts where it asks for them.
-    pub(super) async fn take(&self, message: Option<Message>) -> Result<Option<wire::Verdicts>, Status> {
+    pub(super) async fn take(&mut self, message: Option<Message>) -> Result<Option<wire::Verdicts>, Status> {
         match message {
             Some(Message::Reports(list)) => {
                 for (task, status) in reports(list).map_err(|error| error.within("reports"))? {
@@ -36,15 +41,15 @@ impl Inbox {
                 }
                 Ok(None)
             }
-            Some(Message::Unknown(list)) => self.unknown(&list.task_ids).map(Some),
+            Some(Message::Unknown(list)) => self.unknown(&list).map(Some),
             Some(Message::Engine(engine)) => {
                 self.engine(&engine);
                 Ok(None)
             }
             Some(Message::Description(description)) => {
-                let description =
+                self.description =
                     NodeDescription::try_from(description).map_err(|error| error.within("description"))?;
-                self.describe(description).await?;
+                self.store_description().await?;
                 Ok(None)
             }
             Some(Message::Hello(_)) => Err(Status::invalid_argument(
@@ -117,40 +122,46 @@ impl Inbox {
             .await
     }
 
-    fn unknown(&self, ids: &[String]) -> Result<wire::Verdicts, Status> {
+    fn unknown(&self, list: &wire::UnknownTasks) -> Result<wire::Verdicts, Status> {
+        let ids = &list.task_ids;
         if ids.len() > LIST_ENTRIES_MAX {
             let why = format!("{} unknown tasks: at most {LIST_ENTRIES_MAX} at once", ids.len());
             return Err(Invalid::new("unknown.task_ids", why).into());
         }
         let parse = |id: &String| {
-            id.parse()
-                .map_err(|error| Invalid::new("unknown.task_ids", format!("{error}")))
+            let task = id
+                .parse()
+                .map_err(|error| Invalid::new("unknown.task_ids", format!("{error}")))?;
+            let name = list.container_names.get(id).unwrap_or(id);
+            Ok((task, name.escape_debug().take(KEY_BYTES_MAX).collect()))
         };
-        let ids: Result<Vec<TaskId>, Invalid> = ids.iter().map(parse).collect();
+        let ids: Result<BTreeMap<TaskId, String>, Invalid> = ids.iter().map(parse).collect();
         let state = self.api.inner.machine.state();
         Ok(self.judge(&state, &ids?))
     }
 
-    fn judge(&self, state: &State, unknown: &[TaskId]) -> wire::Verdicts {
+    fn judge(&self, state: &State, unknown: &BTreeMap<TaskId, String>) -> wire::Verdicts {
         // An agent asks about each task once in a session.
         let mut strays = self.api.inner.sessions.strays(self.node);
-        strays.extend(unknown);
-        strays.sort_unstable();
-        strays.dedup();
-        strays.retain(|id| is_stray(state, *id));
-        strays.truncate(LIST_ENTRIES_MAX);
+        strays.extend(unknown.clone());
+        let strays = strays
+            .into_iter()
+            .filter(|(id, _)| is_stray(state, *id))
+            .take(LIST_ENTRIES_MAX)
+            .collect();
         self.api
             .inner
             .sessions
             .note_strays(self.node, self.session, strays);
-        verdicts(&judge(state, self.node, self.obeyed, unknown))
+        let unknown: Vec<TaskId> = unknown.keys().copied().collect();
+        verdicts(&judge(state, self.node, self.obeyed, &unknown))
     }
 
     /// New verdicts on the strays of this node, once an operator has given them up.
     pub(super) fn purged(&self, state: &State) -> Option<wire::Verdicts> {
         let strays = self.api.inner.sessions.strays(self.node);
         strays
-            .iter()
+            .keys()
             .any(|id| !is_stray(state, *id))
             .then(|| self.judge(state, &strays))
     }
@@ -162,7 +173,7 @@ impl Inbox {
             EngineVoice::Silent
         };
         let leader = &self.api.inner.leader;
-        let fed = if !report.answering && report.message == HOST_SHUTDOWN {
+        let fed = if report.host_shutdown {
             tracing::info!(node = %self.node, "{HOST_SHUTDOWN}");
             leader.hear(|seen, _| seen.host_shutdown(self.node, self.session))
         } else {
@@ -176,15 +187,18 @@ impl Inbox {
         }
     }
 
-    /// The facts of the host changed.
-    async fn describe(&self, description: NodeDescription) -> Result<(), Status> {
+    /// Stores the agent's description if it has changed, or if a higher cluster level can hold more of it.
+    pub(super) async fn store_description(&self) -> Result<(), Status> {
         let state = self.api.inner.machine.state();
-        let Some(node) = state.node(self.node) else {
+        let description = Some(self.description.clone().for_level(state.level()));
+        let is_outdated =
+            |node: &&Arc<Node>| node.status.epoch == self.epoch && node.status.description != description;
+        let Some(node) = state.node(self.node).filter(is_outdated) else {
             return Ok(());
         };
         let status = shoal_proto::node::NodeStatus {
             epoch: self.epoch,
-            description: Some(description),
+            description,
             ..node.status.clone()
         };
         let mut group = Group::new();
@@ -201,7 +215,7 @@ impl Inbox {
         };
         let reply = self
             .api
-            .propose(&Proposal::new(self.api.inner.leader.now(), cause, vec![group]))
+            .propose(Proposal::new(self.api.inner.leader.now(), cause, vec![group]))
             .await?;
         for result in &reply.results {
             result.as_ref().map_err(fault::refused)?;

@@ -91,7 +91,7 @@ async fn write(batch: &BTreeMap<TaskId, Report>, raft: &RaftHandle, leader: &Lea
             // The sessions end with the leadership, and the next leader gets full reports.
             return;
         }
-        let entry = match proposal(batch, leader).to_bytes() {
+        let entry = match leader.encode(&mut proposal(batch, leader)) {
             Ok(entry) => entry,
             Err(error) => {
                 tracing::error!(%error, reports = batch.len(), "reports cannot be written");

@@ -79,6 +79,7 @@ pub(super) async fn open(
         session,
         epoch,
         obeyed: hello.obeyed,
+        description: hello.description.clone(),
     };
     let running = Session::new(inbox, out, place, leads);
     tracing::info!(%node, %session, epoch, hostname = hello.description.hostname, "session begins");
@@ -248,7 +249,7 @@ impl Session {
             .full_report(hello.reports)
             .await
             .map_err(End::Refused)?;
-        let first = complete(&self.set);
+        let first = complete(&self.set, self.agent_level());
         self.send(Message::Assignments(first)).await?;
         self.told(Told::Sent(self.set.index));
         match verdicts {
@@ -326,6 +327,7 @@ impl Session {
             }
             self.send_managers().await?;
             self.send_renew(&state).await?;
+            self.inbox.store_description().await.map_err(End::Refused)?;
             if let Some(verdicts) = self.inbox.purged(&state) {
                 self.send(Message::Verdicts(verdicts)).await?;
             }
@@ -346,9 +348,9 @@ impl Session {
         let news = entries.and_then(|entries| News::of(events_of(entries)));
         let difference = self.set.follow(state, news.as_ref());
         if self.set.incarnation != before {
-            return Some(complete(&self.set));
+            return Some(complete(&self.set, self.agent_level()));
         }
-        (!difference.is_empty()).then(|| increment(&difference))
+        (!difference.is_empty()).then(|| increment(&difference, self.agent_level()))
     }
 
     /// Keeps what the agent was told, and what it is up to date with by that.
@@ -390,6 +392,10 @@ impl Session {
             message: Some(message),
         };
         self.out.send(Ok(down)).await.map_err(|_| End::Gone)
+    }
+
+    fn agent_level(&self) -> u32 {
+        shoal_proto::level::of_peer(self.inbox.description.level)
     }
 
     fn api(&self) -> &Api {

@@ -35,7 +35,7 @@ struct Live {
     orders: mpsc::Sender<wire::session_down::Message>,
     warnings: Vec<String>,
     /// Tasks with a container there that were forgotten in a recovery.
-    strays: Vec<TaskId>,
+    strays: BTreeMap<TaskId, String>,
     /// Index of the newest set that was sent.
     sent: u64,
     /// Index up to which that set says all there is to say.
@@ -82,7 +82,7 @@ impl Sessions {
                 heard_at,
                 orders,
                 warnings,
-                strays: Vec::new(),
+                strays: BTreeMap::new(),
                 sent: 0,
                 current: 0,
                 carried_out: 0,
@@ -113,14 +113,14 @@ impl Sessions {
         }
     }
 
-    pub(super) fn note_strays(&self, node: NodeId, session: SessionId, strays: Vec<TaskId>) {
+    pub(super) fn note_strays(&self, node: NodeId, session: SessionId, strays: BTreeMap<TaskId, String>) {
         if let Some(live) = self.lock().get_mut(&node).filter(|live| live.session == session) {
             live.strays = strays;
         }
     }
 
-    /// Tasks with a container on this node that were forgotten in a recovery.
-    pub(crate) fn strays(&self, node: NodeId) -> Vec<TaskId> {
+    /// The containers on this node whose tasks were lost in a recovery or a restore, with their names.
+    pub(crate) fn strays(&self, node: NodeId) -> BTreeMap<TaskId, String> {
         self.lock()
             .get(&node)
             .map(|live| live.strays.clone())

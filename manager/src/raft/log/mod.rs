@@ -187,6 +187,12 @@ impl Log {
         Ok(())
     }
 
+    /// Makes an empty log continue after the snapshot that ends at `last`.
+    pub(crate) async fn continue_after(&self, last: LogId) -> io::Result<()> {
+        let vote = Vote::new(last.leader_id.term, self.raft_id);
+        self.written(vec![Change::Vote(vote), Change::Purge(last)]).await
+    }
+
     /// Writes what waits and closes the file.
     pub(crate) async fn close(&self) {
         self.queue.close().await;

@@ -26,7 +26,7 @@ use crate::subnet::Subnet;
 use crate::task::{DesiredState, Fault, Leaving, Task, TaskPlan, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::update::{Approval, Direction, Rollout, RolloutState};
-use crate::volume::Volume;
+use crate::volume::{Relocation, RelocationState, Volume};
 
 impl Gen {
     pub(super) fn id<T: FromStr<Err = InvalidId>>(&mut self) -> T {
@@ -94,6 +94,8 @@ pub(super) fn obstacles(g: &mut Gen) -> Vec<Obstacle> {
         },
         Obstacle::Plugin(g.word()),
         Obstacle::NoAgent,
+        Obstacle::AgentTooOld { level: 2 },
+        Obstacle::VolumeMoving(g.word()),
         Obstacle::Things {
             kind: g.word(),
             missing: g.number(),
@@ -135,6 +137,7 @@ pub(super) fn reasons(g: &mut Gen) -> Vec<Reason> {
         Reason::ContainerGone,
         Reason::Updated,
         Reason::ScaledDown,
+        Reason::VolumeMoving(g.word()),
         Reason::ServiceRemoved,
         Reason::Superseded(g.id()),
         Reason::TooManyFailures {
@@ -228,6 +231,8 @@ fn description(g: &mut Gen) -> NodeDescription {
         tunnel_key: g.maybe(Gen::tunnel_key),
         ipv6: g.maybe(Gen::ipv6_addresses),
         generic: g.maybe(things),
+        level: g.below(9) as u32,
+        network_problems: g.list(Gen::word),
     }
 }
 
@@ -436,6 +441,16 @@ pub(super) fn volume(g: &mut Gen) -> Volume {
         node: g.id(),
         service: g.id(),
         restored_at: g.maybe(Gen::time),
+        relocation: g.maybe(|g| Relocation {
+            from: g.id(),
+            to: g.id(),
+            remove_source: g.flag(),
+            state: match g.below(3) {
+                0 => RelocationState::Copying,
+                1 => RelocationState::RemovingSource,
+                _ => RelocationState::Failed(g.word()),
+            },
+        }),
     }
 }
 

@@ -20,6 +20,7 @@ pub(super) fn options(g: &mut Gen) -> EngineOptions {
         users,
         cgroup,
         cgroup_parent: g.word(),
+        domain_name: g.word(),
         cpuset: g.one(&["", "0", "0-3,5"]).to_owned(),
         cpu_shares: g.number(),
         memory_swap_bytes: g.maybe(|g| g.below(1 << 40) as i64 - 1),

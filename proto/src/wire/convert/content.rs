@@ -8,7 +8,7 @@ use crate::limits::NAME_MAX;
 use crate::secret::Secret;
 use crate::stack::ContentSpec;
 use crate::time::Timestamp;
-use crate::volume::Volume;
+use crate::volume::{Relocation, RelocationState, Volume};
 use crate::wire;
 
 macro_rules! contents {
@@ -103,6 +103,7 @@ impl From<&Volume> for wire::Volume {
             node: volume.node.to_string(),
             service: volume.service.to_string(),
             restored_at_ms: volume.restored_at.map(Timestamp::as_ms),
+            relocation: volume.relocation.as_ref().map(Into::into),
         }
     }
 }
@@ -117,6 +118,42 @@ impl TryFrom<wire::Volume> for Volume {
             node: id(&volume.node, "node")?,
             service: id(&volume.service, "service")?,
             restored_at: optional_time(volume.restored_at_ms),
+            relocation: volume
+                .relocation
+                .map(Relocation::try_from)
+                .transpose()
+                .map_err(|error| error.within("relocation"))?,
+        })
+    }
+}
+
+impl From<&Relocation> for wire::Relocation {
+    fn from(relocation: &Relocation) -> Self {
+        Self {
+            from: relocation.from.to_string(),
+            to: relocation.to.to_string(),
+            remove_source: relocation.remove_source,
+            removing_source: relocation.state == RelocationState::RemovingSource,
+            error: match &relocation.state {
+                RelocationState::Failed(error) => Some(error.clone()),
+                RelocationState::Copying | RelocationState::RemovingSource => None,
+            },
+        }
+    }
+}
+
+impl TryFrom<wire::Relocation> for Relocation {
+    type Error = Invalid;
+    fn try_from(relocation: wire::Relocation) -> Result<Self, Invalid> {
+        Ok(Self {
+            from: id(&relocation.from, "from")?,
+            to: id(&relocation.to, "to")?,
+            remove_source: relocation.remove_source,
+            state: match relocation.error {
+                Some(error) => RelocationState::Failed(text(error, "error")?),
+                None if relocation.removing_source => RelocationState::RemovingSource,
+                None => RelocationState::Copying,
+            },
         })
     }
 }

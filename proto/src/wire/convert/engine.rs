@@ -24,6 +24,7 @@ impl From<&EngineOptions> for wire::EngineOptions {
             storage: options.storage.clone(),
             runtime: options.runtime.clone(),
             annotations: options.annotations.clone(),
+            domain_name: options.domain_name.clone(),
         }
     }
 }
@@ -64,6 +65,7 @@ impl TryFrom<wire::EngineOptions> for EngineOptions {
             storage: map(options.storage, "storage")?,
             runtime: checked(engine::runtime(&options.runtime), "runtime")?,
             annotations: map(options.annotations, "annotations")?,
+            domain_name: text(options.domain_name, "domain_name")?,
         })
     }
 }

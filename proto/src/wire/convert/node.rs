@@ -172,6 +172,8 @@ impl From<&NodeDescription> for wire::NodeDescription {
             tunnel_key: node.tunnel_key.map(|key| key.to_string()).unwrap_or_default(),
             ipv6: host_ipv6_sent(node.ipv6.as_ref()),
             generic: node.generic.as_ref().map(things_out),
+            level: node.level,
+            network_problems: node.network_problems.clone(),
         }
     }
 }
@@ -199,6 +201,8 @@ impl TryFrom<wire::NodeDescription> for NodeDescription {
             tunnel_key: tunnel_key(&node.tunnel_key, "tunnel_key")?,
             ipv6: host_ipv6(node.ipv6, "ipv6")?,
             generic: node.generic.map(things_in).transpose().at("generic")?,
+            level: node.level,
+            network_problems: texts(node.network_problems, "network_problems")?,
         })
     }
 }

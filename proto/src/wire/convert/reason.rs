@@ -1,14 +1,34 @@
 //! Reasons and obstacles.
+//!
+//! Older agents and clients reject a kind of reason that they do not know. A newer reason is therefore sent twice: as text in
+//! the kind `other`, and as data in a field that they ignore.
 
 use super::checks::{enumeration, id, list, message, optional_id, port_or_zero, required, text};
 use super::{At as _, Invalid};
+use crate::level;
 use crate::reason::{Obstacle, Reason};
 use crate::wire::{self, Nothing, obstacle, reason};
 
 impl From<&Reason> for wire::Reason {
     fn from(why: &Reason) -> Self {
+        let exact = Self {
+            kind: Some(why.into()),
+            exact: None,
+        };
+        if level::required(why) == level::FIRST {
+            return exact;
+        }
+        Self {
+            kind: Some(reason::Kind::Other(why.to_string())),
+            exact: Some(Box::new(exact)),
+        }
+    }
+}
+
+impl From<&Reason> for reason::Kind {
+    fn from(why: &Reason) -> Self {
         use reason::Kind;
-        let kind = match why {
+        match why {
             Reason::NoSuitableNode(obstacles) => Kind::NoSuitableNode(wire::NoSuitableNode {
                 obstacles: obstacles.iter().map(Into::into).collect(),
             }),
@@ -37,6 +57,7 @@ impl From<&Reason> for wire::Reason {
             Reason::EngineRestarted => Kind::EngineRestarted(Nothing {}),
             Reason::ContainerGone => Kind::ContainerGone(Nothing {}),
             Reason::Updated => Kind::Updated(Nothing {}),
+            Reason::VolumeMoving(volume) => Kind::VolumeMoving(volume.clone()),
             Reason::ScaledDown => Kind::ScaledDown(Nothing {}),
             Reason::ServiceRemoved => Kind::ServiceRemoved(Nothing {}),
             Reason::Superseded(task) => Kind::Superseded(task.to_string()),
@@ -71,8 +92,7 @@ impl From<&Reason> for wire::Reason {
                 running: *running,
                 wanted: *wanted,
             }),
-        };
-        Self { kind: Some(kind) }
+        }
     }
 }
 
@@ -80,6 +100,10 @@ impl TryFrom<wire::Reason> for Reason {
     type Error = Invalid;
     fn try_from(why: wire::Reason) -> Result<Self, Invalid> {
         use reason::Kind;
+        // The exact form may be from a newer release, and then the text is used.
+        if let Some(Ok(exact)) = why.exact.map(|exact| Self::try_from(*exact)) {
+            return Ok(exact);
+        }
         Ok(match required(why.kind, "kind")? {
             Kind::NoSuitableNode(none) => Self::NoSuitableNode(list(none.obstacles, "obstacles")?),
             Kind::RestartDelayMs(delay_ms) => Self::RestartDelay { delay_ms },
@@ -104,6 +128,7 @@ impl TryFrom<wire::Reason> for Reason {
             Kind::EngineRestarted(_) => Self::EngineRestarted,
             Kind::ContainerGone(_) => Self::ContainerGone,
             Kind::Updated(_) => Self::Updated,
+            Kind::VolumeMoving(volume) => Self::VolumeMoving(text(volume, "volume_moving")?),
             Kind::ScaledDown(_) => Self::ScaledDown,
             Kind::ServiceRemoved(_) => Self::ServiceRemoved,
             Kind::Superseded(task) => Self::Superseded(id(&task, "superseded")?),
@@ -175,6 +200,8 @@ impl From<&Obstacle> for wire::Obstacle {
             }),
             Obstacle::Plugin(name) => Kind::Plugin(name.clone()),
             Obstacle::NoAgent => Kind::NoAgent(Nothing {}),
+            Obstacle::AgentTooOld { level } => Kind::AgentTooOld(*level),
+            Obstacle::VolumeMoving(volume) => Kind::VolumeMoving(volume.clone()),
             Obstacle::Things { kind, missing } => Kind::Things(wire::ThingsMissing {
                 kind: kind.clone(),
                 missing: *missing,
@@ -215,6 +242,8 @@ impl TryFrom<wire::Obstacle> for Obstacle {
             },
             Kind::Plugin(name) => Self::Plugin(text(name, "plugin")?),
             Kind::NoAgent(_) => Self::NoAgent,
+            Kind::AgentTooOld(level) => Self::AgentTooOld { level },
+            Kind::VolumeMoving(volume) => Self::VolumeMoving(text(volume, "volume_moving")?),
             Kind::Things(things) => Self::Things {
                 kind: text(things.kind, "things.kind")?,
                 missing: things.missing,

@@ -1,0 +1,100 @@
+//! The destination of a backup. A file gets its name only when it is complete, so that no partial backup looks whole.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+
+use crate::exit::{Ends, Exit};
+
+/// A file, a pipe or a device. Dropping it without [`OutputFile::commit`] leaves an existing file as it was.
+pub(super) struct OutputFile {
+    file: File,
+    /// The temporary and the final path of a regular file.
+    rename: Option<(PathBuf, PathBuf)>,
+}
+
+impl OutputFile {
+    /// Opens `path`, where `-` is standard output.
+    pub(super) fn create(path: &Path) -> anyhow::Result<Self> {
+        let cannot_write = || format!("cannot write {}", path.display());
+        let stream = |file| Self { file, rename: None };
+        if [Path::new("-"), Path::new("/dev/stdout")].contains(&path) {
+            let stdout = io::stdout().as_fd().try_clone_to_owned();
+            return Ok(stream(stdout.with_context(cannot_write)?.into()));
+        }
+        let kind = match std::fs::metadata(path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return Self::temporary(path).with_context(cannot_write);
+            }
+            found => found.with_context(cannot_write)?.file_type(),
+        };
+        if kind.is_file() {
+            // A symbolic link stays, and its target is replaced.
+            return std::fs::canonicalize(path)
+                .and_then(|path| Self::temporary(&path))
+                .with_context(cannot_write);
+        }
+        if kind.is_fifo() || kind.is_char_device() {
+            return Ok(stream(
+                File::options()
+                    .write(true)
+                    .open(path)
+                    .with_context(cannot_write)?,
+            ));
+        }
+        let message = format!(
+            "{} is not a regular file: name a new file, or one that may be replaced",
+            path.display()
+        );
+        Err(Ends::with(Exit::Usage, message))
+    }
+
+    fn temporary(path: &Path) -> io::Result<Self> {
+        let temporary = path.with_added_extension(format!("{}.part", std::process::id()));
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&temporary)?;
+        Ok(Self {
+            file,
+            rename: Some((temporary, path.to_owned())),
+        })
+    }
+
+    pub(super) const fn is_file(&self) -> bool {
+        self.rename.is_some()
+    }
+
+    /// Syncs a regular file and gives it its name.
+    pub(super) fn commit(self) -> io::Result<()> {
+        let Some((temporary, path)) = &self.rename else {
+            return Ok(());
+        };
+        self.file.sync_all()?;
+        std::fs::rename(temporary, path)
+    }
+}
+
+impl Write for OutputFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl Drop for OutputFile {
+    fn drop(&mut self) {
+        if let Some((temporary, _)) = &self.rename {
+            // It no longer exists after a commit.
+            std::fs::remove_file(temporary).ok();
+        }
+    }
+}

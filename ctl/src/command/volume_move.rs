@@ -1,0 +1,109 @@
+//! `shoal volume move`. The leader carries out the move, so this command only starts it and waits.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use clap::Args;
+use shoal_proto::volume::{Relocation, RelocationState, Volume};
+
+use crate::client::Cluster;
+use crate::client::volume::{Move, StartedMove};
+use crate::exit::{Ends, Exit};
+use crate::session::Session;
+use crate::wait::{self, Goal, WaitArgs};
+
+pub(super) const HELP: &str = "\
+The cluster stops every task that mounts the volume, copies the files with a checksum, and starts the tasks on the
+destination. The move continues if this command is interrupted; run it again to wait. If the copy fails, the tasks start on
+the source again.
+
+Examples:
+  shoal volume move --to h2 shop_data
+  shoal volume move --to h2 --remove-source shop_data shop_logs
+  shoal volume move --cancel shop_data";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// Arguments of `volume move`.
+#[derive(Debug, Args)]
+pub struct MoveArgs {
+    /// Destination node
+    #[arg(long, value_name = "NODE", required_unless_present = "cancel")]
+    to: Option<String>,
+    /// Source node, if several nodes have a volume of that name
+    #[arg(long, value_name = "NODE")]
+    from: Option<String>,
+    /// Delete the volume on the source after the copy is verified
+    #[arg(long)]
+    remove_source: bool,
+    /// Cancel a move that is still copying
+    #[arg(long, conflicts_with_all = ["to", "remove_source"])]
+    cancel: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+    /// Volumes to move. Name all volumes of a service together
+    #[arg(required = true, value_name = "VOLUME")]
+    volumes: Vec<String>,
+}
+
+pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exit> {
+    let wait = args.wait;
+    wait.carry_out(async {
+        let mut cluster = session.cluster().await?;
+        let asked = Move {
+            names: args.volumes.clone(),
+            from: args.from.unwrap_or_default(),
+            to: args.to,
+            remove_source: args.remove_source,
+        };
+        let started = cluster.move_volumes(asked).await?;
+        wait.say(&format!("{}\n", args.volumes.join("\n")));
+        if !args.cancel && !wait.detach {
+            follow(&mut cluster, &started, wait).await?;
+        }
+        wait::services(&mut cluster, started.services, Goal::Settled, wait).await
+    })
+    .await
+}
+
+/// Waits until every volume has moved. The wait has no timeout, because the leader ends a move whose nodes are lost.
+async fn follow(cluster: &mut Cluster, started: &StartedMove, wait: WaitArgs) -> anyhow::Result<()> {
+    let mut printed = BTreeSet::new();
+    loop {
+        if let Some(volumes) = cluster.moved_volumes(started).await? {
+            for (volume, node) in &volumes {
+                let line = progress(volume, node)?;
+                if !wait.quiet && printed.insert(line.clone()) {
+                    anstream::eprintln!("{line}");
+                }
+            }
+            if volumes.iter().all(|(volume, _)| volume.relocation.is_none()) {
+                return Ok(());
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn progress(volume: &Volume, node: &str) -> anyhow::Result<String> {
+    let name = &volume.name;
+    let Some(Relocation { state, to, .. }) = &volume.relocation else {
+        return Ok(format!("{name}: is on {node}"));
+    };
+    match state {
+        RelocationState::Copying => Ok(format!("{name}: stopping its tasks and copying it from {node}")),
+        RelocationState::RemovingSource => Ok(format!("{name}: copied to {node}; deleting the source")),
+        RelocationState::Failed(error) if volume.node == *to => Err(Ends::with(
+            Exit::Failed,
+            format!(
+                "volume {name} is on {node}, but its source was not deleted ({error}): use `shoal volume rm --node`"
+            ),
+        )),
+        RelocationState::Failed(error) => Err(Ends::with(
+            Exit::RolledBack,
+            format!(
+                "volume {name} was not moved ({error}); it stays on {node}, and its tasks start there again"
+            ),
+        )),
+    }
+}

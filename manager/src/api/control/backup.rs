@@ -1,0 +1,76 @@
+//! Streams a backup of the state to an operator, who encrypts it. See [`shoal_proto::cluster_backup`].
+
+use shoal_core::state::State;
+use shoal_proto::cluster_backup::Manifest;
+use shoal_proto::limits::PIECE_BYTES_MAX;
+use shoal_proto::time::Timestamp;
+use shoal_proto::{level, wire};
+use tonic::{Request, Response, Status};
+
+use super::cluster::the_cluster;
+use super::volume_copy::operator;
+use super::{Answer, Answers};
+use crate::api::read::Freshness;
+use crate::api::{Api, fault, one_of};
+
+/// Each backup in progress holds an encoded copy of the state in memory.
+pub(crate) const BACKUPS_MAX: usize = 3;
+
+pub(super) async fn stream(
+    api: &Api,
+    request: Request<wire::BackupClusterRequest>,
+) -> Answer<Answers<wire::BackupChunk>> {
+    let operator = operator(&request)?;
+    let permit = one_of(&api.inner.backups, "cluster backups", BACKUPS_MAX)?;
+    // Read before the state, so that the backup holds everything up to this time.
+    let created_at = api.inner.leader.now();
+    let state = api.view(Freshness::Linearizable).await?.state;
+    tracing::info!(operator, index = state.index(), "sending a cluster backup");
+    let manifest = manifest(&state, created_at)?.to_line();
+    let snapshot = tokio::task::spawn_blocking(move || state.to_snapshot()).await;
+    let snapshot = snapshot.map_err(|error| Status::internal(error.to_string()))?;
+    let snapshot = snapshot.map_err(|error| fault::encode(&error))?;
+
+    let total_bytes = (manifest.len() + snapshot.len()) as u64;
+    let pieces = (0..snapshot.len()).step_by(PIECE_BYTES_MAX).map(move |start| {
+        let _held_until_the_stream_ends = &permit;
+        snapshot[start..snapshot.len().min(start + PIECE_BYTES_MAX)].to_vec()
+    });
+    let chunks = std::iter::once(manifest)
+        .chain(pieces)
+        .map(move |bytes| Ok(wire::BackupChunk { bytes, total_bytes }));
+    Ok(Response::new(Box::pin(futures::stream::iter(chunks))))
+}
+
+fn manifest(state: &State, created_at: Timestamp) -> Result<Manifest, Status> {
+    let stacks = state.stacks().filter(|stack| stack.removed_at.is_none());
+    let stacks: Vec<String> = stacks.map(|stack| stack.name.clone()).collect();
+    let contents = [
+        ("nodes", state.nodes().count()),
+        ("stacks", stacks.len()),
+        (
+            "services",
+            state
+                .services()
+                .filter(|service| service.removed_at.is_none())
+                .count(),
+        ),
+        ("tasks", state.tasks().count()),
+        ("networks", state.networks().count()),
+        ("secrets", state.secrets().count()),
+        ("configs", state.configs().count()),
+        ("registries", state.registries().count()),
+        ("volume records", state.volumes().count()),
+    ];
+    Ok(Manifest {
+        version: level::VERSION.to_owned(),
+        level: state.level(),
+        cluster: the_cluster(state)?.id,
+        created_at,
+        index: state.index(),
+        contents: contents
+            .map(|(kind, count)| (kind.to_owned(), count as u64))
+            .into(),
+        stacks,
+    })
+}

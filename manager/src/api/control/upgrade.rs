@@ -1,0 +1,95 @@
+//! Raises the cluster's level once every manager supports the newest one.
+
+use shoal_core::state::State;
+use shoal_proto::{level, wire};
+use tonic::{Request, Response, Status};
+
+use super::Answer;
+use super::cluster::{change, managers};
+use crate::api::Api;
+use crate::api::write::{Intent, open};
+
+pub(super) async fn finish(api: &Api, request: Request<wire::FinishUpgradeRequest>) -> Answer<wire::Done> {
+    let (caller, asked) = open(request)?;
+    let intent = Intent::new(&caller, &asked.request_id, "cluster upgrade --finish".to_owned())?;
+    let outcome = change(api, &intent, |cluster| {
+        if cluster.level < level::CURRENT {
+            let blockers = blockers(&managers(api, &api.inner.machine.state()));
+            if !blockers.is_empty() {
+                return Err(Status::failed_precondition(format!(
+                    "cannot finish the upgrade: {}",
+                    blockers.join("; ")
+                )));
+            }
+            cluster.level = level::CURRENT;
+        }
+        Ok(())
+    });
+    Ok(Response::new(outcome.await?.done()))
+}
+
+/// A manager that does not respond blocks the upgrade too, because it may have been downgraded since it last did.
+fn blockers(managers: &[wire::ManagerStatus]) -> Vec<String> {
+    let blocker = |manager: &wire::ManagerStatus| {
+        let name = &manager.hostname;
+        if !manager.reachable || manager.version.is_empty() {
+            return Some(format!(
+                "manager {name} is unreachable, so its version is unknown: start it, or run `shoal node demote {name}`"
+            ));
+        }
+        (manager.level < level::CURRENT).then(|| {
+            format!(
+                "manager {name} runs {}: install {} there",
+                manager.version,
+                level::VERSION
+            )
+        })
+    };
+    managers.iter().filter_map(blocker).collect()
+}
+
+/// The next step of an upgrade that is not finished, for `cluster status`.
+pub(super) fn reminder(state: &State, managers: &[wire::ManagerStatus]) -> Option<String> {
+    (state.level() < level::CURRENT).then(|| match blockers(managers).as_slice() {
+        [] => format!(
+            "every manager supports level {}: run `shoal cluster upgrade --finish` to enable it; managers cannot be downgraded \
+             afterwards",
+            level::CURRENT
+        ),
+        blockers => format!("the upgrade is incomplete: {}", blockers.join("; ")),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_core::state::State;
+    use shoal_proto::{level, wire};
+
+    use super::reminder;
+
+    fn manager(name: &str, version: &str, level: u32, reachable: bool) -> wire::ManagerStatus {
+        wire::ManagerStatus {
+            hostname: name.to_owned(),
+            version: version.to_owned(),
+            level,
+            reachable,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn the_reminder_names_old_and_unreachable_managers() {
+        let new = |name, reachable| manager(name, level::VERSION, level::CURRENT, reachable);
+        let text = reminder(
+            &State::default(),
+            &[new("h1", true), manager("h2", "0.1.0", 1, true), new("h3", false)],
+        )
+        .unwrap();
+        assert!(
+            text.contains("h2 runs 0.1.0") && text.contains("h3 is unreachable") && !text.contains("h1"),
+            "{text}"
+        );
+        let text = reminder(&State::default(), &[new("h1", true)]).unwrap();
+        assert!(text.contains("upgrade --finish"), "{text}");
+    }
+}

@@ -1,0 +1,150 @@
+//! Compatibility levels.
+//!
+//! A level names a set of stored and transmitted fields. Release 0.1.0 is level 1, and everything added until the next
+//! release shares [`CURRENT`]. The cluster stores its level, and managers write only what that level contains, so that
+//! older managers can read every entry.
+//!
+//! To add a stored field, put it last in its struct with `#[serde(default)]` and list it in [`ADDITIONS`]. Its default must
+//! be `None`, `false`, zero or empty. To add a variant, put it last in its enum and list it. [`encode`] then omits the field
+//! at lower levels, and refuses a value that would be lost. The tests in `tests/compat` fail for any other change of a
+//! stored type.
+
+mod filter;
+
+use serde::Serialize;
+
+pub use filter::{EncodeError, Layout, encode};
+
+/// The level of release 0.1.0, and of any peer that announces none.
+pub const FIRST: u32 = 1;
+
+/// The newest level that this build supports.
+pub const CURRENT: u32 = 2;
+
+/// The version of a peer that announces none.
+pub const FIRST_VERSION: &str = "0.1.0";
+
+/// The version of this build.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// A field or variant that was added to a stored type after 0.1.0.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Addition {
+    /// The level that introduced it.
+    pub level: u32,
+    /// The name of the struct or enum, or `Enum::Variant` for a field of a variant.
+    pub owner: &'static str,
+    /// The name of the field or variant.
+    pub member: &'static str,
+    /// What an operator would call it, for error messages.
+    pub feature: &'static str,
+}
+
+const fn added(level: u32, owner: &'static str, member: &'static str, feature: &'static str) -> Addition {
+    Addition {
+        level,
+        owner,
+        member,
+        feature,
+    }
+}
+
+/// Every addition to a stored type.
+pub const ADDITIONS: &[Addition] = &[
+    added(2, "Assigned", "required_volumes", "a restored cluster"),
+    added(2, "Cluster", "restore", "a restored cluster"),
+    added(
+        2,
+        "EngineOptions",
+        "domain_name",
+        "`domainname` without `hostname`",
+    ),
+    added(2, "NodeDescription", "level", "an agent's level"),
+    added(
+        2,
+        "NodeDescription",
+        "network_problems",
+        "a node's network problems",
+    ),
+    added(2, "Obstacle", "AgentTooOld", "placement by an agent's level"),
+    added(2, "Obstacle", "VolumeMoving", "`shoal volume move`"),
+    added(2, "Reason", "VolumeMoving", "`shoal volume move`"),
+    added(2, "Volume", "relocation", "`shoal volume move`"),
+];
+
+/// The level of a peer that sent `announced`, which is zero if it sent nothing.
+#[must_use]
+pub fn of_peer(announced: u32) -> u32 {
+    announced.max(FIRST)
+}
+
+/// An addition that `value` uses and that `level` lacks.
+#[must_use]
+pub fn missing_at(level: u32, value: &impl Serialize) -> Option<&'static Addition> {
+    if level >= CURRENT {
+        return None;
+    }
+    match encode(&mut Vec::new(), level, Layout::Positional, value) {
+        Err(EncodeError::Level(addition)) => Some(addition),
+        Ok(()) | Err(EncodeError::Encoder(_)) => None,
+    }
+}
+
+/// The lowest level that can hold `value`.
+#[must_use]
+pub fn required(value: &impl Serialize) -> u32 {
+    (FIRST..CURRENT)
+        .find(|level| missing_at(*level, value).is_none())
+        .unwrap_or(CURRENT)
+}
+
+/// The error message for a `feature` that needs a higher level than the cluster has.
+#[must_use]
+pub fn upgrade_needed(feature: &str, level: u32) -> String {
+    format!(
+        "{feature} needs cluster level {level}: upgrade every manager, then run `shoal cluster upgrade --finish`"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{CURRENT, EncodeError, FIRST, Layout, encode, missing_at, required};
+    use crate::reason::{Obstacle, Reason};
+    use crate::service::TaskTemplate;
+
+    fn bytes_at(level: u32, template: &TaskTemplate) -> Result<Vec<u8>, EncodeError> {
+        let mut bytes = Vec::new();
+        encode(&mut bytes, level, Layout::Positional, template).map(|()| bytes)
+    }
+
+    #[test]
+    fn an_unused_field_is_omitted_below_its_level_and_reads_back_as_its_default() {
+        let template = TaskTemplate::default();
+        let (old, new) = (
+            bytes_at(FIRST, &template).unwrap(),
+            bytes_at(CURRENT, &template).unwrap(),
+        );
+        assert!(old.len() < new.len());
+        assert_eq!(rmp_serde::from_slice::<TaskTemplate>(&old).unwrap(), template);
+        assert_eq!(required(&template), FIRST);
+    }
+
+    #[test]
+    fn a_used_field_is_refused_below_its_level() {
+        let mut template = TaskTemplate::default();
+        template.container.engine.domain_name = "example.com".to_owned();
+        let error = bytes_at(FIRST, &template).unwrap_err().to_string();
+        assert!(
+            error.contains("`domainname`") && error.contains("upgrade --finish"),
+            "{error}"
+        );
+        assert_eq!(required(&template), 2);
+    }
+
+    #[test]
+    fn a_nested_variant_is_refused_below_its_level() {
+        let reason = Reason::NoSuitableNode(vec![(Obstacle::AgentTooOld { level: 2 }, 1)]);
+        assert_eq!(missing_at(FIRST, &reason).unwrap().member, "AgentTooOld");
+        assert_eq!(missing_at(FIRST, &Reason::Updated), None);
+    }
+}

@@ -1,0 +1,291 @@
+//! Encodes a value as MessagePack without the fields that a level lacks.
+//!
+//! [`Filter`] wraps the MessagePack serializer and passes everything through, except for the members in [`ADDITIONS`].
+
+use std::cell::Cell;
+
+use serde::ser::{self, Error as _, Serialize, Serializer};
+
+use super::{ADDITIONS, Addition, CURRENT, upgrade_needed};
+
+/// MessagePack's nil, false, zero, and its empty string, array and map.
+const DEFAULTS: [[u8; 1]; 6] = [[0xc0], [0xc2], [0x00], [0xa0], [0x90], [0x80]];
+
+/// How structs are encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Layout {
+    /// As arrays.
+    Positional,
+    /// As maps, by field name.
+    Named,
+}
+
+/// A value cannot be encoded.
+#[derive(Debug, thiserror::Error)]
+pub enum EncodeError {
+    /// The value uses an addition that the level lacks.
+    #[error("{}", upgrade_needed(.0.feature, .0.level))]
+    Level(&'static Addition),
+    /// The encoder failed, which only a defect can cause.
+    #[error(transparent)]
+    Encoder(#[from] rmp_serde::encode::Error),
+}
+
+/// Appends `value` to `out`, exactly as a release of `level` would encode it.
+///
+/// # Errors
+/// When the value uses a field or variant of a higher level.
+pub fn encode(
+    out: &mut Vec<u8>,
+    level: u32,
+    layout: Layout,
+    value: &impl Serialize,
+) -> Result<(), EncodeError> {
+    if level >= CURRENT && layout == Layout::Positional {
+        return Ok(rmp_serde::encode::write(out, value)?);
+    }
+    let limit = Limit {
+        level,
+        exceeded: Cell::new(None),
+    };
+    let encoded = match layout {
+        Layout::Positional => rmp_serde::encode::write(out, &limit.wrap(value)),
+        Layout::Named => rmp_serde::encode::write_named(out, &limit.wrap(value)),
+    };
+    encoded.map_err(|error| limit.exceeded.get().map_or(error.into(), EncodeError::Level))
+}
+
+/// A struct or enum name, and the variant for a struct variant.
+type Owner = (&'static str, Option<&'static str>);
+
+struct Limit {
+    level: u32,
+    /// The cause of a failure, which serde's error type cannot carry.
+    exceeded: Cell<Option<&'static Addition>>,
+}
+
+impl Limit {
+    const fn wrap<T>(&self, inner: T) -> Filter<'_, T> {
+        self.wrap_fields(inner, ("", None))
+    }
+
+    const fn wrap_fields<T>(&self, inner: T, owner: Owner) -> Filter<'_, T> {
+        Filter {
+            inner,
+            limit: self,
+            owner,
+        }
+    }
+
+    fn newer_members(&self, (name, variant): Owner) -> impl Iterator<Item = &'static Addition> {
+        let is_owner = move |owner: &str| match variant {
+            Some(variant) => owner.split_once("::") == Some((name, variant)),
+            None => owner == name,
+        };
+        let level = self.level;
+        ADDITIONS
+            .iter()
+            .filter(move |added| added.level > level && is_owner(added.owner))
+    }
+
+    fn newer_member(&self, owner: Owner, member: &str) -> Option<&'static Addition> {
+        self.newer_members(owner).find(|added| added.member == member)
+    }
+
+    fn refuse<E: ser::Error>(&self, addition: &'static Addition) -> E {
+        self.exceeded.set(Some(addition));
+        E::custom(addition.feature)
+    }
+
+    fn check_variant<E: ser::Error>(&self, name: &'static str, variant: &str) -> Result<(), E> {
+        self.newer_member((name, None), variant)
+            .map_or(Ok(()), |addition| Err(self.refuse(addition)))
+    }
+}
+
+/// Wraps a value, a serializer or one of its compound serializers.
+struct Filter<'a, T> {
+    inner: T,
+    limit: &'a Limit,
+    owner: Owner,
+}
+
+impl<T: Serialize + ?Sized> Serialize for Filter<'_, &T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.inner.serialize(self.limit.wrap(serializer))
+    }
+}
+
+macro_rules! pass_through {
+    ($($method:ident($($value:ident: $type:ty)?)),+) => {$(
+        fn $method(self $(, $value: $type)?) -> Result<S::Ok, S::Error> {
+            self.inner.$method($($value)?)
+        }
+    )+};
+}
+
+impl<'a, S: Serializer> Serializer for Filter<'a, S> {
+    type Ok = S::Ok;
+    type Error = S::Error;
+    type SerializeSeq = Filter<'a, S::SerializeSeq>;
+    type SerializeTuple = Filter<'a, S::SerializeTuple>;
+    type SerializeTupleStruct = Filter<'a, S::SerializeTupleStruct>;
+    type SerializeTupleVariant = Filter<'a, S::SerializeTupleVariant>;
+    type SerializeMap = Filter<'a, S::SerializeMap>;
+    type SerializeStruct = Filter<'a, S::SerializeStruct>;
+    type SerializeStructVariant = Filter<'a, S::SerializeStructVariant>;
+
+    pass_through! {
+        serialize_bool(v: bool), serialize_char(v: char), serialize_str(v: &str), serialize_bytes(v: &[u8]),
+        serialize_i8(v: i8), serialize_i16(v: i16), serialize_i32(v: i32), serialize_i64(v: i64),
+        serialize_u8(v: u8), serialize_u16(v: u16), serialize_u32(v: u32), serialize_u64(v: u64),
+        serialize_f32(v: f32), serialize_f64(v: f64),
+        serialize_none(), serialize_unit(), serialize_unit_struct(name: &'static str)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.inner.is_human_readable()
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
+        self.inner.serialize_some(&self.limit.wrap(value))
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        name: &'static str,
+        value: &T,
+    ) -> Result<S::Ok, S::Error> {
+        self.inner.serialize_newtype_struct(name, &self.limit.wrap(value))
+    }
+
+    fn serialize_unit_variant(
+        self,
+        name: &'static str,
+        index: u32,
+        variant: &'static str,
+    ) -> Result<S::Ok, S::Error> {
+        self.limit.check_variant(name, variant)?;
+        self.inner.serialize_unit_variant(name, index, variant)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        name: &'static str,
+        index: u32,
+        variant: &'static str,
+        value: &T,
+    ) -> Result<S::Ok, S::Error> {
+        self.limit.check_variant(name, variant)?;
+        self.inner
+            .serialize_newtype_variant(name, index, variant, &self.limit.wrap(value))
+    }
+
+    fn serialize_seq(self, length: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
+        Ok(self.limit.wrap(self.inner.serialize_seq(length)?))
+    }
+
+    fn serialize_tuple(self, length: usize) -> Result<Self::SerializeTuple, S::Error> {
+        Ok(self.limit.wrap(self.inner.serialize_tuple(length)?))
+    }
+
+    fn serialize_tuple_struct(
+        self,
+        name: &'static str,
+        length: usize,
+    ) -> Result<Self::SerializeTupleStruct, S::Error> {
+        Ok(self.limit.wrap(self.inner.serialize_tuple_struct(name, length)?))
+    }
+
+    fn serialize_tuple_variant(
+        self,
+        name: &'static str,
+        index: u32,
+        variant: &'static str,
+        length: usize,
+    ) -> Result<Self::SerializeTupleVariant, S::Error> {
+        self.limit.check_variant(name, variant)?;
+        Ok(self
+            .limit
+            .wrap(self.inner.serialize_tuple_variant(name, index, variant, length)?))
+    }
+
+    fn serialize_map(self, length: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
+        Ok(self.limit.wrap(self.inner.serialize_map(length)?))
+    }
+
+    fn serialize_struct(self, name: &'static str, length: usize) -> Result<Self::SerializeStruct, S::Error> {
+        let owner = (name, None);
+        let length = length - self.limit.newer_members(owner).count();
+        Ok(self
+            .limit
+            .wrap_fields(self.inner.serialize_struct(name, length)?, owner))
+    }
+
+    fn serialize_struct_variant(
+        self,
+        name: &'static str,
+        index: u32,
+        variant: &'static str,
+        length: usize,
+    ) -> Result<Self::SerializeStructVariant, S::Error> {
+        self.limit.check_variant(name, variant)?;
+        let owner = (name, Some(variant));
+        let length = length - self.limit.newer_members(owner).count();
+        let fields = self
+            .inner
+            .serialize_struct_variant(name, index, variant, length)?;
+        Ok(self.limit.wrap_fields(fields, owner))
+    }
+}
+
+macro_rules! collections {
+    ($($trait:ident { $($method:ident),+ })+) => {$(
+        impl<S: ser::$trait> ser::$trait for Filter<'_, S> {
+            type Ok = S::Ok;
+            type Error = S::Error;
+
+            $(fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
+                self.inner.$method(&self.limit.wrap(value))
+            })+
+
+            fn end(self) -> Result<S::Ok, S::Error> {
+                self.inner.end()
+            }
+        }
+    )+};
+}
+
+collections! {
+    SerializeSeq { serialize_element }
+    SerializeTuple { serialize_element }
+    SerializeTupleStruct { serialize_field }
+    SerializeTupleVariant { serialize_field }
+    SerializeMap { serialize_key, serialize_value }
+}
+
+macro_rules! structs {
+    ($($trait:ident),+) => {$(
+        impl<S: ser::$trait> ser::$trait for Filter<'_, S> {
+            type Ok = S::Ok;
+            type Error = S::Error;
+
+            fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), S::Error> {
+                let Some(addition) = self.limit.newer_member(self.owner, name) else {
+                    return self.inner.serialize_field(name, &self.limit.wrap(value));
+                };
+                let bytes = rmp_serde::to_vec(value).map_err(S::Error::custom)?;
+                if DEFAULTS.iter().any(|default| bytes == default) {
+                    return Ok(());
+                }
+                Err(self.limit.refuse(addition))
+            }
+
+            fn end(self) -> Result<S::Ok, S::Error> {
+                self.inner.end()
+            }
+        }
+    )+};
+}
+
+structs!(SerializeStruct, SerializeStructVariant);

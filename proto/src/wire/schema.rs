@@ -1,0 +1,295 @@
+//! Finds unknown and newer fields in encoded messages.
+//!
+//! prost drops the fields that it does not know, so a request could succeed without the option that its sender relied on.
+//! The functions here walk the encoded bytes with a table of all messages, which `build.rs` generates from the `.proto` files.
+
+use std::marker::PhantomData;
+
+use prost::bytes::Buf as _;
+use prost::encoding::{self, DecodeContext, WireType};
+use prost::{Message, Name};
+use tonic::Status;
+use tonic::codec::{Codec, DecodeBuf, Decoder};
+use tonic_prost::ProstEncoder;
+
+use crate::level;
+
+static MESSAGES: &[MessageSchema] = include!(concat!(env!("OUT_DIR"), "/schema.rs"));
+
+struct MessageSchema {
+    name: &'static str,
+    /// Whether operators send it as a request.
+    is_request: bool,
+    fields: &'static [Field],
+}
+
+struct Field {
+    number: u32,
+    name: &'static str,
+    /// Zero if the field is as old as its message.
+    level: u32,
+    /// The position in [`MESSAGES`] of the field's type, if that is a message.
+    nested: Option<usize>,
+    repeated: bool,
+}
+
+/// One occurrence of a field in an encoded message.
+struct Record<'a> {
+    number: u32,
+    field: Option<&'static Field>,
+    /// The key and the value.
+    whole: &'a [u8],
+    /// The encoded message, if the field is one.
+    nested: Option<(&'static MessageSchema, &'a [u8])>,
+}
+
+impl MessageSchema {
+    fn of<M: Name>() -> &'static Self {
+        let position = MESSAGES.binary_search_by_key(&M::NAME, |message| message.name);
+        &MESSAGES[position.expect("the table and the types are generated together")]
+    }
+
+    /// Stops at the first malformed record. Callers pass bytes that prost has encoded or decoded.
+    fn records<'a>(&'static self, mut bytes: &'a [u8]) -> impl Iterator<Item = Record<'a>> {
+        std::iter::from_fn(move || {
+            let start = bytes;
+            if start.is_empty() {
+                return None;
+            }
+            let (number, wire_type) = encoding::decode_key(&mut bytes).ok()?;
+            let mut value = bytes;
+            encoding::skip_field(wire_type, number, &mut bytes, DecodeContext::default()).ok()?;
+            let field = self.fields.iter().find(|field| field.number == number);
+            let nested = field.and_then(|field| field.nested).and_then(|position| {
+                let length = usize::try_from(encoding::decode_varint(&mut value).ok()?).ok()?;
+                Some((&MESSAGES[position], value.get(..length)?))
+            });
+            let whole = &start[..start.len() - bytes.len()];
+            Some(Record {
+                number,
+                field,
+                whole,
+                nested,
+            })
+        })
+    }
+
+    /// The first record that `check` maps to a value, depth first, with the path of its field.
+    fn find<T>(
+        &'static self,
+        bytes: &[u8],
+        check: &impl Fn(&Record<'_>) -> Option<T>,
+    ) -> Option<(String, T)> {
+        self.records(bytes).find_map(|record| {
+            let name = || {
+                record
+                    .field
+                    .map_or_else(|| record.number.to_string(), |field| field.name.to_owned())
+            };
+            if let Some(found) = check(&record) {
+                return Some((name(), found));
+            }
+            let (schema, bytes) = record.nested?;
+            let (path, found) = schema.find(bytes, check)?;
+            Some((format!("{}.{path}", name()), found))
+        })
+    }
+
+    fn newer_field(&'static self, bytes: &[u8], level: u32) -> Option<NewerField> {
+        let check = |record: &Record<'_>| {
+            record
+                .field
+                .map(|field| field.level)
+                .filter(|found| *found > level)
+        };
+        self.find(bytes, &check)
+            .map(|(path, level)| NewerField { path, level })
+    }
+
+    /// Encodes the fields of `stored` that are above `level` and missing from `request`, ready to be merged into it.
+    fn carry_over(&'static self, stored: &[u8], request: &[u8], level: u32) -> Result<Vec<u8>, NewerField> {
+        let mut carried = Vec::new();
+        for record in self.records(stored) {
+            let Some(field) = record.field else { continue };
+            let requested = self.records(request).find(|other| other.number == record.number);
+            if field.level > level && requested.is_none() {
+                carried.extend(record.whole);
+            }
+            // A message that the client has removed takes its newer fields with it.
+            let (Some((schema, stored)), Some((_, request))) =
+                (record.nested, requested.and_then(|found| found.nested))
+            else {
+                continue;
+            };
+            if field.repeated {
+                // The client may have changed the list, so its items cannot be matched with the stored ones.
+                schema
+                    .newer_field(stored, level)
+                    .map_or(Ok(()), |newer| Err(newer.within(field)))?;
+                continue;
+            }
+            let inner = schema
+                .carry_over(stored, request, level)
+                .map_err(|newer| newer.within(field))?;
+            encoding::encode_key(field.number, WireType::LengthDelimited, &mut carried);
+            encoding::encode_varint(inner.len() as u64, &mut carried);
+            carried.extend(inner);
+        }
+        Ok(carried)
+    }
+}
+
+/// A field that is set in a message and that is above some level.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewerField {
+    /// For example `spec.template.container.engine.domain_name`.
+    pub path: String,
+    /// The level that introduced the field.
+    pub level: u32,
+}
+
+impl NewerField {
+    fn within(self, field: &Field) -> Self {
+        Self {
+            path: format!("{}.{}", field.name, self.path),
+            ..self
+        }
+    }
+}
+
+/// A field of `message` that a peer at `level` would ignore.
+#[must_use]
+pub fn newer_field<M: Name>(message: &M, level: u32) -> Option<NewerField> {
+    MessageSchema::of::<M>().newer_field(&message.encode_to_vec(), level)
+}
+
+/// Completes the `request` of a client at `level`, which has read `stored`, changed it, and lost the fields that it does not
+/// know.
+///
+/// # Errors
+/// When such a field is inside a list, where it cannot be put back reliably.
+pub fn keep_newer_fields<M: Name>(stored: &M, mut request: M, level: u32) -> Result<M, NewerField> {
+    if level < level::CURRENT {
+        let carried =
+            MessageSchema::of::<M>().carry_over(&stored.encode_to_vec(), &request.encode_to_vec(), level)?;
+        request
+            .merge(carried.as_slice())
+            .expect("the bytes are fields of this message");
+    }
+    Ok(request)
+}
+
+fn decode<M: Name + Default>(bytes: &[u8]) -> Result<M, Status> {
+    // The gRPC specification maps a parse error to INTERNAL. Decoding first also bounds the recursion below.
+    let message = M::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
+    let schema = MessageSchema::of::<M>();
+    let unknown = |record: &Record<'_>| record.field.is_none().then_some(());
+    match schema.is_request.then(|| schema.find(bytes, &unknown)).flatten() {
+        None => Ok(message),
+        Some((path, ())) => Err(Status::invalid_argument(format!(
+            "{} has the field {path}, which Shoal {} does not know: upgrade the managers, or use a client of their version",
+            M::NAME,
+            level::VERSION
+        ))),
+    }
+}
+
+/// The codec of all services. It refuses an operator's request that has unknown fields.
+#[derive(Debug)]
+pub struct StrictCodec<T, U>(PhantomData<(T, U)>);
+
+impl<T, U> Default for StrictCodec<T, U> {
+    fn default() -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<T: Message + 'static, U: Name + Default + 'static> Codec for StrictCodec<T, U> {
+    type Encode = T;
+    type Decode = U;
+    type Encoder = ProstEncoder<T>;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstEncoder::new(Default::default())
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self::default()
+    }
+}
+
+impl<T, U: Name + Default> Decoder for StrictCodec<T, U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        decode(&buffer.copy_to_bytes(buffer.remaining())).map(Some)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::{decode, keep_newer_fields, newer_field};
+    use crate::service::TaskTemplate;
+    use crate::wire;
+
+    fn template(image: &str, domain_name: &str) -> wire::TaskTemplate {
+        let mut template = TaskTemplate::default();
+        image.clone_into(&mut template.container.image);
+        domain_name.clone_into(&mut template.container.engine.domain_name);
+        (&template).into()
+    }
+
+    #[test]
+    fn an_unknown_field_is_refused_in_a_request_and_ignored_in_a_response() {
+        // Field 2 is the spec, and it contains field 15 with the value 1.
+        let error = decode::<wire::CreateServiceRequest>(&[0x12, 2, 0x78, 1]).unwrap_err();
+        assert!(error.message().contains("the field spec.15"), "{error}");
+        decode::<wire::ServiceWritten>(&[0x78, 1]).unwrap();
+        let known = wire::ListRequest {
+            filters: vec!["name=web".to_owned()],
+            stale: true,
+        };
+        assert_eq!(
+            decode::<wire::ListRequest>(&known.encode_to_vec()).unwrap(),
+            known
+        );
+    }
+
+    #[test]
+    fn a_newer_field_counts_only_when_it_is_set() {
+        assert_eq!(newer_field(&template("web", ""), 1), None);
+        assert_eq!(newer_field(&template("web", "example.com"), 2), None);
+        let found = newer_field(&template("web", "example.com"), 1).unwrap();
+        assert_eq!(
+            (found.path.as_str(), found.level),
+            ("container.engine.domain_name", 2)
+        );
+    }
+
+    #[test]
+    fn an_old_client_keeps_newer_fields_and_a_new_client_can_clear_them() {
+        let stored = template("web:1", "example.com");
+        let update =
+            |domain_name, level| keep_newer_fields(&stored, template("web:2", domain_name), level).unwrap();
+        assert_eq!(update("", 1), template("web:2", "example.com"));
+        assert_eq!(update("example.org", 1), template("web:2", "example.org"));
+        assert_eq!(update("", 2), template("web:2", ""));
+    }
+
+    #[test]
+    fn a_newer_field_in_a_list_is_not_dropped_silently() {
+        let stack = |domain_name| wire::StackSpec {
+            services: vec![wire::ServiceSpec {
+                template: Some(template("web", domain_name)),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let error = keep_newer_fields(&stack("example.com"), stack(""), 1).unwrap_err();
+        assert_eq!(error.path, "services.template.container.engine.domain_name");
+    }
+}

@@ -1,0 +1,104 @@
+//! The fixtures that a release's code generates from sampled values.
+//!
+//! The stored encoding is positional, so equal bytes alone would not notice two swapped fields of one type. Each fixture
+//! therefore also has a `named` encoding, which pairs every value with the name of its field.
+
+use std::fs::File;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use shoal_agent::store::Saved;
+use shoal_core::state::blob::Blob;
+use shoal_core::state::{Answer, Object, Proposal};
+use shoal_proto::digest::Digest;
+use shoal_proto::id::RequestId;
+use shoal_proto::time::Timestamp;
+
+use crate::sampler::{Sampler, Schema};
+
+/// The layout of a snapshot: index, newest time, checksum, objects, blobs and idempotency records.
+pub type SnapshotLayout = (
+    u64,
+    Timestamp,
+    Digest,
+    Vec<Object>,
+    Vec<(Digest, Blob)>,
+    Vec<(RequestId, Answer)>,
+);
+
+/// A Raft log and the state that it leads to.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Log {
+    /// The entries, from index 1.
+    pub entries: Vec<Entry>,
+    /// A snapshot after the last entry.
+    pub final_state: Vec<u8>,
+}
+
+/// One entry of a [`Log`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Entry {
+    /// The proposal as it is stored.
+    pub bytes: Vec<u8>,
+    /// The proposal with field names.
+    pub named: Vec<u8>,
+    /// Its group results and whether it was a repeated request, with field names.
+    pub results: Vec<u8>,
+}
+
+/// A snapshot with every kind of object.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The snapshot as it is stored.
+    pub bytes: Vec<u8>,
+    /// Its objects with field names.
+    pub named: Vec<u8>,
+    /// The content digest of each revision's task template, in order.
+    pub template_digests: Vec<Digest>,
+}
+
+/// The layouts of all stored types.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StoredTypes {
+    /// The paths of the types that files consist of. The others are reached from these.
+    pub roots: Vec<String>,
+    /// The definitions.
+    pub schema: Schema,
+}
+
+impl StoredTypes {
+    /// The layouts in this build.
+    pub fn current() -> Self {
+        fn root<T: DeserializeOwned>(sampler: &mut Sampler) -> String {
+            sampler.cover::<T>();
+            std::any::type_name::<T>().to_owned()
+        }
+        let mut sampler = Sampler::new(1);
+        let roots = [root::<Proposal>, root::<Blob>, root::<Answer>, root::<Saved>];
+        Self {
+            roots: roots.map(|root| root(&mut sampler)).into(),
+            schema: sampler.schema,
+        }
+    }
+}
+
+/// Writes a fixture as compressed MessagePack.
+pub fn write(path: &Path, fixture: &impl Serialize) -> Result<()> {
+    let mut file = GzEncoder::new(File::create_new(path)?, Compression::best());
+    rmp_serde::encode::write(&mut file, fixture)?;
+    file.finish()?;
+    Ok(())
+}
+
+/// Reads what [`write()`] wrote.
+pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
+    let file = File::open(path).with_context(|| path.display().to_string())?;
+    Ok(rmp_serde::from_read(std::io::BufReader::new(GzDecoder::new(
+        file,
+    )))?)
+}

@@ -1,0 +1,339 @@
+//! Generates fully populated values of any type, and records the type's stored layout.
+//!
+//! [`Sampler`] is a serde deserializer without input. It answers every request with a non-default value: options are
+//! `Some`, collections have one element, and each enum takes its variants in turn. The requests themselves reveal the
+//! names, order and types of all fields and variants, which it collects as a [`Schema`].
+
+use std::collections::BTreeMap;
+
+use serde::de::value::Error;
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Error as _, IntoDeserializer as _,
+    MapAccess, SeqAccess, VariantAccess, Visitor,
+};
+use serde::{Deserialize, Serialize};
+
+/// Structs and enums by their Rust path.
+pub type Schema = BTreeMap<String, Definition>;
+
+/// The layout of a struct or an enum.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Definition {
+    /// The name that serde uses. For a struct variant it is `Enum::Variant`.
+    pub name: String,
+    /// The fields or variants in order, each with its type once it has been sampled. A type is a list of words such as
+    /// `option seq u64`, in which `@PATH` refers to another definition.
+    pub members: Vec<(String, Option<String>)>,
+}
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub struct Sampler {
+    /// The layout of everything sampled so far.
+    pub schema: Schema,
+    distinct_ids: u64,
+    counter: u64,
+    next_variant: BTreeMap<String, usize>,
+    member: &'static str,
+    words: Vec<String>,
+}
+
+impl Sampler {
+    /// A sampler that uses `distinct_ids` different ids. With only a few, the sampled objects refer to each other.
+    pub fn new(distinct_ids: u64) -> Self {
+        Self {
+            schema: Schema::new(),
+            distinct_ids,
+            counter: 0,
+            next_variant: BTreeMap::new(),
+            member: "",
+            words: Vec::new(),
+        }
+    }
+
+    /// Returns values of `T` that together contain every variant of every enum in `T`.
+    pub fn cover<T: DeserializeOwned>(&mut self) -> Vec<T> {
+        let mut values = Vec::new();
+        while values.is_empty() || self.has_unsampled_variant() {
+            let value = T::deserialize(&mut *self);
+            values.push(value.unwrap_or_else(|error| panic!("cannot sample field {}: {error}", self.member)));
+        }
+        values
+    }
+
+    fn has_unsampled_variant(&self) -> bool {
+        let mut members = self.schema.values().flat_map(|definition| &definition.members);
+        members.any(|(_, words)| words.is_none())
+    }
+
+    /// Records `word` as part of the current member's type, and returns a pseudo-random number.
+    fn draw(&mut self, word: &str) -> u64 {
+        self.words.push(word.to_owned());
+        self.counter += 1;
+        self.counter.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40
+    }
+
+    fn define(&mut self, path: &str, name: &str, members: &[&str]) {
+        self.words.push(format!("@{path}"));
+        self.schema.entry(path.to_owned()).or_insert_with(|| Definition {
+            name: name.to_owned(),
+            members: members.iter().map(|&member| (member.to_owned(), None)).collect(),
+        });
+    }
+
+    /// Runs `sample`, and records the words it produces as the type of one member.
+    fn sample_member<T>(&mut self, member: &Member, sample: impl FnOnce(&mut Self) -> T) -> T {
+        let outer = std::mem::take(&mut self.words);
+        self.member = member.name;
+        let value = sample(self);
+        let words = std::mem::replace(&mut self.words, outer).join(" ");
+        let definition = self
+            .schema
+            .get_mut(&member.owner)
+            .expect("the owner was defined first");
+        definition.members[member.position].1 = Some(words);
+        value
+    }
+
+    fn sample_struct<'de, V: Visitor<'de>>(
+        &mut self,
+        (path, name): (String, &str),
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.define(&path, name, fields);
+        visitor.visit_seq(Fields {
+            sampler: self,
+            owner: path,
+            remaining: fields.iter().enumerate(),
+        })
+    }
+}
+
+fn path_of<T>() -> String {
+    std::any::type_name::<T>().replace(' ', "")
+}
+
+struct Member {
+    owner: String,
+    position: usize,
+    name: &'static str,
+}
+
+// The ranges suit the validated types: a `(u32, u8)` is a subnet, and a `u16` is a port or an overlay number.
+macro_rules! numbers {
+    ($($method:ident $word:literal |$n:ident| $value:expr;)+) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            let $n = self.draw($word);
+            visitor.visit_u64($value)
+        }
+    )+};
+}
+
+impl<'de> Deserializer<'de> for &mut Sampler {
+    type Error = Error;
+
+    numbers! {
+        deserialize_u8 "u8" |n| 24 + n % 9;
+        deserialize_u16 "u16" |n| 1 + n % 30_000;
+        deserialize_u32 "u32" |n| 256 * (1 + n % 1_000);
+        deserialize_u64 "u64" |n| 1 + n;
+        deserialize_i32 "i32" |n| 1 + n;
+        deserialize_i64 "i64" |n| 1 + n;
+        deserialize_f64 "f64" |n| 1 + n;
+    }
+
+    serde::forward_to_deserialize_any! { i8 i16 i128 u128 f32 char unit_struct tuple_struct identifier ignored_any }
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        Err(Error::custom(format!(
+            "the sampler does not support {}",
+            path_of::<V::Value>()
+        )))
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.draw("bool");
+        visitor.visit_bool(true)
+    }
+
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.draw("unit");
+        visitor.visit_unit()
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_string(visitor)
+    }
+
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let number = self.draw("string");
+        visitor.visit_string(match self.member {
+            "prefix" => "fd12:3456:789a::/96".to_owned(),
+            member => format!("{member}-{}", number % self.distinct_ids),
+        })
+    }
+
+    /// Only ids are read this way.
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let number = 1 + self.draw("bytes") % self.distinct_ids;
+        visitor.visit_bytes(&u128::from(number).to_be_bytes())
+    }
+
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_bytes(&self.draw("bytes").to_be_bytes())
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.draw("option");
+        visitor.visit_some(self)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.draw("seq");
+        visitor.visit_seq(Elements(self, 1))
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
+        self.draw(&format!("tuple{length}"));
+        visitor.visit_seq(Elements(self, length))
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.draw("map");
+        visitor.visit_map(Elements(self, 1))
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.sample_struct((path_of::<V::Value>(), name), fields, visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        let owner = path_of::<V::Value>();
+        self.define(&owner, name, variants);
+        let next = self.next_variant.entry(owner.clone()).or_default();
+        let position = *next % variants.len();
+        *next += 1;
+        let member = Member {
+            owner,
+            position,
+            name: variants[position],
+        };
+        self.sample_member(&member, |sampler| {
+            visitor.visit_enum(Variant {
+                sampler,
+                enum_name: name,
+                member: &member,
+            })
+        })
+    }
+}
+
+/// The remaining elements of a sequence, a tuple or a map.
+struct Elements<'a>(&'a mut Sampler, usize);
+
+impl<'de> SeqAccess<'de> for Elements<'_> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
+        if self.1 == 0 {
+            return Ok(None);
+        }
+        self.1 -= 1;
+        seed.deserialize(&mut *self.0).map(Some)
+    }
+}
+
+impl<'de> MapAccess<'de> for Elements<'_> {
+    type Error = Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
+        self.next_element_seed(seed)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+        seed.deserialize(&mut *self.0)
+    }
+}
+
+struct Fields<'a> {
+    sampler: &'a mut Sampler,
+    owner: String,
+    remaining: std::iter::Enumerate<std::slice::Iter<'static, &'static str>>,
+}
+
+impl<'de> SeqAccess<'de> for Fields<'_> {
+    type Error = Error;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
+        let Some((position, name)) = self.remaining.next() else {
+            return Ok(None);
+        };
+        let member = Member {
+            owner: self.owner.clone(),
+            position,
+            name,
+        };
+        self.sampler
+            .sample_member(&member, |sampler| seed.deserialize(sampler).map(Some))
+    }
+}
+
+struct Variant<'a> {
+    sampler: &'a mut Sampler,
+    enum_name: &'static str,
+    member: &'a Member,
+}
+
+impl<'de> EnumAccess<'de> for Variant<'_> {
+    type Error = Error;
+    type Variant = Self;
+
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Self), Error> {
+        Ok((seed.deserialize(self.member.name.into_deserializer())?, self))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Variant<'_> {
+    type Error = Error;
+
+    fn unit_variant(self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Error> {
+        seed.deserialize(self.sampler)
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, length: usize, visitor: V) -> Result<V::Value, Error> {
+        self.sampler.deserialize_tuple(length, visitor)
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        let path = format!("{}::{}", self.member.owner, self.member.name);
+        let name = format!("{}::{}", self.enum_name, self.member.name);
+        self.sampler.sample_struct((path, &name), fields, visitor)
+    }
+}

@@ -1,0 +1,161 @@
+//! The gRPC API of a release remains, additions are marked with their level, and old peers receive only values that they know.
+
+use anyhow::Result;
+use prost::Name;
+use protox::prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, ReflectMessage as _, Value};
+use shoal_compat::interface::api_descriptor;
+use shoal_compat::sampler::Sampler;
+use shoal_core::state::Object;
+use shoal_proto::wire;
+
+use crate::{RELEASES, Release};
+
+fn pools(release: &Release) -> Result<(DescriptorPool, DescriptorPool)> {
+    let old = DescriptorPool::decode(release.bytes("api.binpb").as_slice())?;
+    Ok((old, DescriptorPool::decode(api_descriptor()?.as_slice())?))
+}
+
+fn oneof_of(field: &FieldDescriptor) -> Option<String> {
+    field.containing_oneof().map(|oneof| oneof.name().to_owned())
+}
+
+/// One line for each method, field and enum value, with everything that generated code depends on.
+fn declarations(pool: &DescriptorPool) -> Vec<String> {
+    let mut lines = Vec::new();
+    for service in pool.services() {
+        lines.extend(service.methods().map(|method| {
+            let streams = (method.is_client_streaming(), method.is_server_streaming());
+            let (input, output) = (method.input(), method.output());
+            format!(
+                "rpc {}({}) returns {}, streams {streams:?}",
+                method.full_name(),
+                input.full_name(),
+                output.full_name()
+            )
+        }));
+    }
+    for message in pool.all_messages() {
+        lines.extend(message.fields().map(|field| {
+            let (number, cardinality, oneof) = (field.number(), field.cardinality(), oneof_of(&field));
+            format!(
+                "field {} = {number}: {cardinality:?} {:?} in {oneof:?}",
+                field.full_name(),
+                field.kind()
+            )
+        }));
+    }
+    for enumeration in pool.all_enums() {
+        lines.extend(
+            enumeration
+                .values()
+                .map(|value| format!("value {} = {}", value.full_name(), value.number())),
+        );
+    }
+    lines
+}
+
+#[test]
+fn the_methods_fields_and_values_of_releases_remain() -> Result<()> {
+    for release in &RELEASES {
+        let (old, new) = pools(release)?;
+        let current = declarations(&new);
+        let mut missing = declarations(&old);
+        missing.retain(|line| !current.contains(line));
+        assert!(
+            missing.is_empty(),
+            "removed or changed since {}: {missing:#?}",
+            release.version
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_field_added_to_a_released_message_has_its_level() -> Result<()> {
+    for release in &RELEASES {
+        let (old, new) = pools(release)?;
+        let option = new
+            .get_extension_by_name("shoal.v1.level")
+            .expect("level.proto defines it");
+        for released in old.all_messages() {
+            let message = new
+                .get_message_by_name(released.full_name())
+                .expect("another test checks this");
+            for field in message.fields() {
+                let level = field
+                    .options()
+                    .get_extension(&option)
+                    .as_u32()
+                    .unwrap_or_default();
+                let is_new = released.get_field(field.number()).is_none();
+                assert_eq!(
+                    level > release.level,
+                    is_new,
+                    "{} has the option (level) = {level}",
+                    field.full_name()
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The oneof members and enum values in `message` that a peer with the `old` schema would reject. It ignores other new fields.
+fn unreadable(old: &DescriptorPool, message: &DynamicMessage) -> Vec<String> {
+    let released = old
+        .get_message_by_name(message.descriptor().full_name())
+        .expect("a released message");
+    let mut found = Vec::new();
+    for (field, value) in message.fields() {
+        let Some(known) = released.get_field(field.number()) else {
+            let is_in_old_oneof =
+                oneof_of(&field).is_some_and(|name| released.oneofs().any(|oneof| oneof.name() == name));
+            found.extend(is_in_old_oneof.then(|| field.full_name().to_owned()));
+            continue;
+        };
+        let values: Vec<&Value> = match value {
+            Value::List(items) => items.iter().collect(),
+            Value::Map(entries) => entries.values().collect(),
+            single => vec![single],
+        };
+        for value in values {
+            match (value, known.kind().as_enum()) {
+                (Value::Message(nested), _) => found.extend(unreadable(old, nested)),
+                (Value::EnumNumber(number), Some(values)) if values.get_value(*number).is_none() => {
+                    found.push(format!("value {number} of {}", field.full_name()));
+                }
+                _ => {}
+            }
+        }
+    }
+    found
+}
+
+#[test]
+fn every_object_is_sent_in_a_form_that_old_peers_can_read() -> Result<()> {
+    fn encoded<M: Name>(message: M) -> (String, Vec<u8>) {
+        (M::full_name(), message.encode_to_vec())
+    }
+    for release in &RELEASES {
+        let (old, new) = pools(release)?;
+        for object in Sampler::new(3).cover::<Object>() {
+            let (name, bytes) = match &object {
+                Object::Cluster(cluster) => encoded(wire::ClusterSpec::from(&cluster.spec)),
+                Object::Node(node) => encoded(wire::Node::from(&**node)),
+                Object::Service(service) => encoded(wire::Service::from(&**service)),
+                Object::Revision(revision) => encoded(wire::Revision::from(&**revision)),
+                Object::Task(task) => encoded(wire::Task::from(&**task)),
+                Object::Network(network) => encoded(wire::Network::from(&**network)),
+                Object::Secret(secret) => encoded(wire::Secret::from(&**secret)),
+                Object::Config(config) => encoded(wire::Config::from(&**config)),
+                Object::Volume(volume) => encoded(wire::Volume::from(&**volume)),
+                Object::Stack(stack) => encoded(wire::Stack::from(&**stack)),
+                Object::Slot(_) | Object::Registry(_) => continue,
+            };
+            let descriptor = new.get_message_by_name(&name).expect("a current message");
+            let found = unreadable(&old, &DynamicMessage::decode(descriptor, bytes.as_slice())?);
+            assert!(found.is_empty(), "{} cannot read {found:?}", release.version);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,249 @@
+//! The files that a release's programs wrote on a real host open in this build.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Parser as _;
+use shoal_agent::store::Store;
+use shoal_compat::manager_dir;
+use shoal_manager::config::{self, Cli};
+use shoal_manager::raft::RaftConfig;
+use shoal_manager::{autolock, daemon};
+use shoal_proto::identity::{Folder, Role, dial_local};
+use shoal_proto::service::ServiceSpec;
+use shoal_proto::task::TaskState;
+use shoal_proto::wire::control_client::ControlClient;
+use shoal_proto::{backup, wire};
+use tempfile::TempDir;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+
+use crate::{RELEASES, Release, assert_same_bytes};
+
+fn tar(arguments: &[&str], archive: &Path) -> Result<Vec<u8>> {
+    let output = Command::new("tar")
+        .arg("-xzf")
+        .arg(archive)
+        .args(arguments)
+        .output()?;
+    ensure!(output.status.success(), "{output:?}");
+    Ok(output.stdout)
+}
+
+fn unpack(release: &Release) -> Result<TempDir> {
+    let host = tempfile::tempdir()?;
+    tar(
+        &["-C", host.path().to_str().context("not UTF-8")?],
+        &release.path("host.tar.gz"),
+    )?;
+    Ok(host)
+}
+
+#[tokio::test]
+async fn a_plain_manager_directory_holds_the_same_state() -> Result<()> {
+    for release in &RELEASES {
+        let host = unpack(release)?;
+        let data = host.path().join("plain");
+        let state = manager_dir::open(RaftConfig::new(data.join("manager"))).await?;
+        assert_same_bytes(
+            "the state",
+            &state.to_snapshot()?,
+            &fs::read(data.join("expected-state"))?,
+        );
+        assert_eq!(state.services().count(), 4);
+        let identity = Folder::new(data.join("identity"));
+        for role in [Role::Manager, Role::Worker] {
+            let credentials = identity.credentials(role)?.context("no credentials")?;
+            assert_eq!(
+                Some(credentials.cluster()),
+                state.cluster().map(|cluster| cluster.id)
+            );
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_autolocked_manager_directory_opens_only_with_its_key() -> Result<()> {
+    for release in &RELEASES {
+        let host = unpack(release)?;
+        let data = host.path().join("locked");
+        let mut config = RaftConfig::new(data.join("manager"));
+        assert!(manager_dir::open(config.clone()).await.is_err());
+        let key = fs::read_to_string(data.join("unlock-key"))?.trim().parse()?;
+        let keys = autolock::private_keys(&config.dir, &key)?;
+        assert!(
+            Folder::new(data.join("identity"))
+                .credentials_with(Role::Manager, keys)?
+                .is_some()
+        );
+        config.unlock = Some(key);
+        let state = manager_dir::open(config).await?;
+        assert_same_bytes(
+            "the state",
+            &state.to_snapshot()?,
+            &fs::read(data.join("expected-state"))?,
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn an_agent_store_holds_the_same_tasks() -> Result<()> {
+    for release in &RELEASES {
+        let host = unpack(release)?;
+        let directory = host.path().join("plain/agent");
+        let (store, file) = (Store::new(&directory), fs::read(directory.join("agent.state"))?);
+        let saved = store.load()?;
+        let running = saved
+            .records
+            .values()
+            .filter(|record| record.status.state == TaskState::Running);
+        assert_eq!(running.count(), 2);
+        store.save(&saved)?;
+        assert_same_bytes(
+            "the agent's store",
+            &fs::read(directory.join("agent.state"))?,
+            &file,
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_context_holds_its_manager_and_its_certificate() -> Result<()> {
+    for release in &RELEASES {
+        let host = unpack(release)?;
+        let contexts = shoal_ctl::context::Contexts::in_dir(&host.path().join("contexts"));
+        assert_eq!(contexts.current().as_deref(), Some("sample"));
+        let folder = contexts.folder("sample")?;
+        let membership = folder.membership(None)?.context("no membership")?;
+        assert_eq!(membership.managers, ["10.99.0.11:4600"]);
+        let credentials = folder.credentials(Role::Operator)?.context("no credentials")?;
+        assert_eq!(credentials.cluster(), membership.cluster);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_volume_archive_passes_its_checksum_and_holds_its_file() -> Result<()> {
+    for release in &RELEASES {
+        let host = unpack(release)?;
+        let archive = host.path().join("volume.tar.gz");
+        let mut check = backup::Check::default();
+        check.add(&fs::read(&archive)?);
+        check.end()?;
+        assert_eq!(
+            tar(&["--to-stdout", "--wildcards", "*rows"], &archive)?,
+            b"sample-row\n"
+        );
+    }
+    Ok(())
+}
+
+/// Starts today's manager on the data of a release, and connects to it.
+async fn start_manager(host: &Path, stop: CancellationToken) -> Result<ControlClient<Channel>> {
+    let path = |name: &str| host.join(name).display().to_string();
+    let (data, machine_id, socket) = (path("plain"), path("machine-id"), path("manager.sock"));
+    let arguments = format!(
+        "shoal-manager run --listen 127.0.0.1:0 --health 127.0.0.1:0 --data-dir {data} --machine-id-file {machine_id} \
+         --socket {socket}"
+    );
+    let config::Command::Run(arguments) = Cli::try_parse_from(arguments.split(' '))?.command else {
+        anyhow::bail!("not the run command");
+    };
+    tokio::spawn(daemon::run(arguments, stop));
+    let connect = async || {
+        let mut client = ControlClient::new(dial_local(socket.as_ref()).await?);
+        client.list_services(wire::ListRequest::default()).await?;
+        anyhow::Ok(client)
+    };
+    let retry = async {
+        loop {
+            match connect().await {
+                Ok(client) => return client,
+                Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    Ok(tokio::time::timeout(Duration::from_secs(60), retry).await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_newer_feature_is_refused_until_the_upgrade_is_finished() -> Result<()> {
+    let host = unpack(&RELEASES[0])?;
+    let stop = CancellationToken::new();
+    let _stop_at_the_end = stop.clone().drop_guard();
+    let mut client = start_manager(host.path(), stop).await?;
+    let request_id = |number| shoal_proto::id::RequestId::new(Default::default(), number).to_string();
+
+    let mut spec = ServiceSpec {
+        name: "newer".to_owned(),
+        settings: Default::default(),
+        template: Default::default(),
+    };
+    spec.template.container.image = "app".to_owned();
+    spec.template.container.engine.domain_name = "example.com".to_owned();
+    let create = |dry_run| wire::CreateServiceRequest {
+        request_id: request_id(1),
+        spec: Some((&spec).into()),
+        credential: None,
+        dry_run,
+    };
+    for dry_run in [true, false] {
+        let refused = client.create_service(create(dry_run)).await.unwrap_err();
+        assert!(refused.message().contains("needs cluster level 2"), "{refused}");
+    }
+    let status = client
+        .get_cluster_status(wire::GetClusterStatusRequest::default())
+        .await?
+        .into_inner();
+    assert_eq!(status.level, 1);
+    assert!(
+        status
+            .warnings
+            .concat()
+            .contains("shoal cluster upgrade --finish"),
+        "{status:?}"
+    );
+
+    client
+        .finish_upgrade(wire::FinishUpgradeRequest {
+            request_id: request_id(2),
+        })
+        .await?;
+    client.create_service(create(false)).await?;
+
+    // This client announces no level, so an update without the field keeps it.
+    spec.template.container.engine.domain_name.clear();
+    spec.template.container.image = "app:2".to_owned();
+    let update = wire::UpdateServiceRequest {
+        request_id: request_id(3),
+        r#ref: "newer".to_owned(),
+        spec: Some((&spec).into()),
+        ..Default::default()
+    };
+    client.update_service(update).await?;
+    let get = wire::GetRequest {
+        r#ref: "newer".to_owned(),
+        stale: false,
+    };
+    let revision = client
+        .get_service(get)
+        .await?
+        .into_inner()
+        .revision
+        .context("no revision")?;
+    let container = shoal_proto::service::Revision::try_from(revision)?
+        .template
+        .container
+        .clone();
+    assert_eq!(
+        (&*container.image, &*container.engine.domain_name),
+        ("app:2", "example.com")
+    );
+    Ok(())
+}

@@ -1,0 +1,17 @@
+//! Commands, flags, exit codes and Compose keys of a release remain. `tests/cluster/compat.rs` checks JSON keys and metrics.
+
+use crate::RELEASES;
+
+#[test]
+fn the_command_lines_and_compose_keys_of_releases_remain() {
+    let current = shoal_compat::interface::facts();
+    for release in &RELEASES {
+        let facts = String::from_utf8(release.bytes("interface.txt")).unwrap();
+        let missing: Vec<_> = facts.lines().filter(|fact| !current.contains(*fact)).collect();
+        assert!(
+            missing.is_empty(),
+            "no longer true since {}: {missing:#?}",
+            release.version
+        );
+    }
+}

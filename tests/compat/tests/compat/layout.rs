@@ -1,0 +1,121 @@
+//! A stored type changes only by additions at its end, and each addition is declared in `shoal_proto::level::ADDITIONS`.
+//!
+//! Types are matched by where they are used, so a type may be renamed or moved. A field or variant may be renamed in Rust if
+//! `#[serde(rename)]` keeps its stored name.
+
+use std::collections::BTreeSet;
+
+use shoal_compat::fixtures::StoredTypes;
+use shoal_compat::sampler::Definition;
+use shoal_proto::level::{ADDITIONS, Addition};
+
+use crate::{RELEASES, Release};
+
+fn stored_types(release: &Release) -> StoredTypes {
+    serde_json::from_slice(&release.bytes("stored-types.json")).expect("the fixture is JSON")
+}
+
+/// Every difference between two sets of types, except for the `declared` additions.
+fn differences(old: &StoredTypes, new: &StoredTypes, declared: &[&Addition]) -> Vec<String> {
+    let mut pending: Vec<(&str, &str)> = old
+        .roots
+        .iter()
+        .zip(&new.roots)
+        .map(|(old, new)| (&**old, &**new))
+        .collect();
+    let (mut compared, mut found) = (BTreeSet::new(), Vec::new());
+    while let Some(pair) = pending.pop() {
+        if !compared.insert(pair) {
+            continue;
+        }
+        let (old, new) = (&old.schema[pair.0], &new.schema[pair.1]);
+        let is_declared = |member: &str| {
+            declared
+                .iter()
+                .any(|added| added.owner == new.name && added.member == member)
+        };
+        let added = new
+            .members
+            .iter()
+            .skip(old.members.len())
+            .filter(|(member, _)| !is_declared(member));
+        found.extend(added.map(|(member, _)| format!("{}.{member} is not listed in ADDITIONS", new.name)));
+        for (position, (member, old_type)) in old.members.iter().enumerate() {
+            let Some((_, new_type)) = new.members.get(position).filter(|(name, _)| name == member) else {
+                found.push(format!("{}.{member} was removed, renamed or moved", new.name));
+                continue;
+            };
+            let (old_type, new_type) = (
+                old_type.as_deref().unwrap_or_default(),
+                new_type.as_deref().unwrap_or_default(),
+            );
+            if without_paths(old_type) == without_paths(new_type) {
+                pending.extend(paths(old_type).zip(paths(new_type)));
+            } else {
+                found.push(format!(
+                    "{}.{member} changed its type from `{old_type}` to `{new_type}`",
+                    new.name
+                ));
+            }
+        }
+    }
+    found
+}
+
+fn paths(words: &str) -> impl Iterator<Item = &str> {
+    words.split(' ').filter_map(|word| word.strip_prefix('@'))
+}
+
+fn without_paths(words: &str) -> Vec<&str> {
+    words
+        .split(' ')
+        .map(|word| if word.starts_with('@') { "@" } else { word })
+        .collect()
+}
+
+#[test]
+fn stored_types_change_only_by_declared_additions() {
+    for release in &RELEASES {
+        let declared: Vec<_> = ADDITIONS
+            .iter()
+            .filter(|added| added.level > release.level)
+            .collect();
+        let found = differences(&stored_types(release), &StoredTypes::current(), &declared);
+        assert!(found.is_empty(), "since {}: {found:#?}", release.version);
+    }
+}
+
+#[test]
+fn every_addition_names_exactly_one_type_and_its_member() {
+    let schema = StoredTypes::current().schema;
+    for added in ADDITIONS {
+        let owners: Vec<_> = schema
+            .values()
+            .filter(|definition| definition.name == added.owner)
+            .collect();
+        let has_member = |owner: &Definition| owner.members.iter().any(|(name, _)| name == added.member);
+        assert!(
+            matches!(owners[..], [owner] if has_member(owner)),
+            "{added:?} matches {owners:#?}"
+        );
+    }
+}
+
+#[test]
+fn the_comparison_finds_each_kind_of_change() {
+    let changed = |change: fn(&mut Vec<(String, Option<String>)>)| {
+        let mut new = stored_types(&RELEASES[0]);
+        change(&mut new.schema.get_mut("shoal_proto::task::Leaving").unwrap().members);
+        differences(&stored_types(&RELEASES[0]), &new, &[]).join("; ")
+    };
+    assert_eq!(changed(|_| {}), "");
+    assert_eq!(
+        changed(|members| members.push(("extra".to_owned(), None))),
+        "Leaving.extra is not listed in ADDITIONS"
+    );
+    assert!(changed(|members| members.swap(0, 1)).contains("Leaving.since was removed, renamed or moved"));
+    assert!(changed(|members| members[2].0 = "unacked".to_owned()).contains("Leaving.unheard was removed"));
+    assert!(
+        changed(|members| members[0].1 = Some("u32".to_owned())).contains("Leaving.since changed its type")
+    );
+}

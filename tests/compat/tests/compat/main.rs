@@ -1,0 +1,65 @@
+//! Checks this build against the fixtures of every release in `releases/`.
+
+mod api;
+mod host;
+mod interface;
+mod layout;
+mod stored;
+
+use std::path::{Path, PathBuf};
+
+/// The fixtures of one release.
+struct Release {
+    version: &'static str,
+    level: u32,
+}
+
+const RELEASES: [Release; 1] = [Release {
+    version: "0.1.0",
+    level: 1,
+}];
+
+impl Release {
+    fn path(&self, file: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("releases")
+            .join(self.version)
+            .join(file)
+    }
+
+    fn bytes(&self, file: &str) -> Vec<u8> {
+        std::fs::read(self.path(file)).unwrap_or_else(|error| panic!("{file} of {}: {error}", self.version))
+    }
+}
+
+/// Shows the first difference with its surroundings, in which MessagePack's names and strings are readable.
+#[track_caller]
+fn assert_same_bytes(what: &str, found: &[u8], expected: &[u8]) {
+    let same = found
+        .iter()
+        .zip(expected)
+        .take_while(|(one, other)| one == other)
+        .count();
+    let around = |bytes: &[u8]| {
+        bytes[same.saturating_sub(80)..bytes.len().min(same + 80)]
+            .escape_ascii()
+            .to_string()
+    };
+    assert!(
+        found == expected,
+        "{what} differs at byte {same}\n   found: {}\nexpected: {}",
+        around(found),
+        around(expected)
+    );
+}
+
+#[test]
+fn every_fixture_directory_is_listed() {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("releases");
+    assert_eq!(
+        std::fs::read_dir(directory)
+            .expect("the directory exists")
+            .count(),
+        RELEASES.len()
+    );
+}
