@@ -2,10 +2,12 @@
 //! The stack is in `stacks/notes/`. PostgreSQL runs on h1.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
-use shoal_tests::bed::{Bed, Engine, Result, roots, wait_for};
+use shoal_tests::bed::{Bed, Engine, Host, Result, roots, wait_for};
 use shoal_tests::cluster::Cluster;
+use shoal_tests::guide;
 
 use crate::stacks::carry;
 
@@ -25,11 +27,7 @@ shoal_tests::scenarios!(
 fn cluster_with_a_row() -> Result<Cluster> {
     let apps = roots::build("apps")?.join("apps");
     let cluster = Cluster::by_the_guide(Bed::of(&[Engine::V26, Engine::V28, Engine::V20])?)?;
-    cluster.bed.on_all(|host| {
-        carry(host, "notes")?;
-        let build = format!("sh notes/build-images {}", apps.display());
-        host.exec_within(2 * SOON, &build)?.ok().map(drop)
-    })?;
+    cluster.bed.on_all(|host| build_images(host, &apps))?;
     deploy(&cluster, 1)?;
     serves_everywhere(&cluster, 1, "")?;
     assert_eq!(
@@ -71,6 +69,70 @@ fn the_row_survives_a_reboot(cluster: &Cluster) -> Result<()> {
         "PostgreSQL did not stop cleanly: {log}"
     );
     Ok(())
+}
+
+/// h1 to h3 are the managers, and only h1 of them runs tasks. h4 is a worker that survives, and h5 is the new host.
+#[test]
+fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
+    let apps = roots::build("apps")?.join("apps");
+    let cluster = Cluster::form_with(Bed::new(5)?, 3, 1)?;
+    let [first, survivor, new] = [1, 4, 5].map(|number| cluster.bed.host(number));
+    cluster.bed.on_all(|host| match host.number() {
+        2 | 3 => Ok(()),
+        _ => build_images(host, &apps),
+    })?;
+    let token = cluster.ok("cluster join-token worker --quiet")?;
+    survivor.sh(&format!("shoal-agent join {} --token {token}", first.address()))?;
+    deploy(&cluster, 1)?;
+    curl(
+        &cluster,
+        &format!("--data body={NOTE} http://{}/notes", survivor.address()),
+    )?;
+
+    let section = |heading| guide::run_section(&cluster.bed, "backup.md", heading);
+    section("Back up the cluster")?;
+    section("Schedule backups")?;
+    assert!(first.sh("ls /var/backups/shoal")?.ends_with(".age"));
+    section("Back up volumes")?;
+    for file in ["backup-passphrase", "cluster.age", "notes_data.tar.gz"] {
+        first.copy_to(new, file)?;
+    }
+    let mut survivors = ["notes_proxy", "notes_app"]
+        .map(|service| cluster.running(service))
+        .concat();
+    survivors.retain(|container| container.host == 4);
+    cluster.managers().iter().try_for_each(Host::power_off)?;
+
+    section("Restore the cluster")?;
+    new.copy_to(survivor, "worker.token")?;
+    section("Reconnect the nodes")?;
+    section("Resume scheduling")?;
+    let why = new.wait_sh(
+        "the hint",
+        SOON,
+        "shoal why notes_db | grep 'shoal volume restore'",
+    )?;
+    assert!(why.contains("notes_data"), "{why}");
+    section("Restore lost volumes")?;
+    for host in [survivor, new] {
+        let read = format!("curl -sf --max-time 10 http://{}/notes", host.address());
+        assert_eq!(host.wait_sh("the row", SOON, &read)?, NOTE);
+    }
+    let running = ["notes_proxy", "notes_app"]
+        .map(|service| cluster.running(service))
+        .concat();
+    assert!(
+        survivors.len() >= 2 && survivors.iter().all(|kept| running.contains(kept)),
+        "{survivors:?}\n{running:?}"
+    );
+    new.sh("shoal volume backup --live -o again.tar.gz notes_data")?;
+    section("Rotate the credentials")
+}
+
+fn build_images(host: &Host, apps: &Path) -> Result<()> {
+    carry(host, "notes")?;
+    let build = format!("sh notes/build-images {}", apps.display());
+    host.exec_within(2 * SOON, &build)?.ok().map(drop)
 }
 
 fn deploy(cluster: &Cluster, version: u32) -> Result<()> {

@@ -76,8 +76,12 @@ fn a_flushed_ruleset_names_the_remedy_and_purge_leaves_no_bridge() -> Result<()>
     cluster.ok("service create --detach --name web --network front --no-resolve-image shoal/traffic:1")?;
     let hint = "shoal service ps --no-trunc web | grep 'run `systemctl restart docker`'";
     host.wait_sh("the remedy in the task's status", DEADLINE, hint)?;
+    let node_state = "shoal node ls | grep 'ready (network problem)'";
+    host.wait_sh("the problem in the node's state", DEADLINE, node_state)?;
+    host.sh("shoal cluster status 2>&1 | grep 'tasks on node h1 may be unreachable'")?;
     host.sh("systemctl restart docker")?;
     cluster.wait_running("web", 1, DEADLINE)?;
+    host.wait_sh("the problem to end", DEADLINE, &format!("! {node_state}"))?;
     host.sh(PURGE)?;
     let links = host.sh("ip -brief link")?;
     assert!(!links.contains("shl"), "{links}");

@@ -1,0 +1,101 @@
+//! The JSON keys and the metrics of every release remain, with their types. See `tests/compat/README.md`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::Value;
+use shoal_tests::bed::{Bed, Engine, Result, image};
+use shoal_tests::cluster::Cluster;
+
+/// The type of every JSON path or metric. It is empty for a JSON null.
+type Types = BTreeMap<String, String>;
+
+const ID_LENGTH: usize = 25;
+
+fn add_json(path: &str, value: &Value, types: &mut Types) {
+    let kind = match value {
+        Value::Null => "",
+        Value::Bool(_) => "boolean",
+        Value::Number(_) => "number",
+        Value::String(_) => "string",
+        Value::Array(items) => {
+            items
+                .iter()
+                .for_each(|item| add_json(&format!("{path}[]"), item, types));
+            "array"
+        }
+        Value::Object(members) => {
+            for (key, member) in members {
+                let is_id = key.len() == ID_LENGTH && key.starts_with(|c: char| c.is_ascii_digit());
+                add_json(
+                    &format!("{path}.{}", if is_id { "ID" } else { key }),
+                    member,
+                    types,
+                );
+            }
+            "object"
+        }
+    };
+    let known = types.entry(path.to_owned()).or_default();
+    if !kind.is_empty() {
+        kind.clone_into(known);
+    }
+}
+
+fn types_of(file: &str, text: &str) -> Types {
+    let mut types = Types::new();
+    if file.ends_with(".metrics") {
+        let declarations = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+        types.extend(declarations.map(|(name, kind)| (name.to_owned(), kind.to_owned())));
+    } else {
+        for document in serde_json::Deserializer::from_str(text).into_iter() {
+            add_json(
+                "",
+                &document.unwrap_or_else(|error| panic!("{file}: {error}")),
+                &mut types,
+            );
+        }
+    }
+    types
+}
+
+#[test]
+fn the_json_keys_and_metrics_of_releases_remain() -> Result<()> {
+    let compat = Path::new(env!("CARGO_MANIFEST_DIR")).join("compat");
+    let bed = Bed::of(&[Engine::V20])?;
+    image::load(bed.hosts())?;
+    let cluster = Cluster::form(bed, 1)?;
+    let host = cluster.bed.host(1);
+    for file in ["run", "compose.yaml"] {
+        host.put(
+            &format!("/root/sample/{file}"),
+            fs::read(compat.join("sample").join(file)).unwrap(),
+        )?;
+    }
+    host.exec_within(Duration::from_secs(400), "sh sample/run")?
+        .ok()?;
+
+    let mut lost = Vec::new();
+    for release in fs::read_dir(compat.join("releases")).unwrap() {
+        for entry in fs::read_dir(release.unwrap().path().join("output")).unwrap() {
+            let entry = entry.unwrap();
+            let file = entry.file_name().into_string().unwrap();
+            let current = types_of(&file, &host.get(&format!("/root/sample/output/{file}"))?);
+            let released = types_of(&file, &fs::read_to_string(entry.path()).unwrap());
+
+            let remains = |path: &String, kind: &String| {
+                current
+                    .get(path)
+                    .is_some_and(|found| found == kind || found.is_empty() || kind.is_empty())
+            };
+            let missing = released.iter().filter(|(path, kind)| !remains(path, kind));
+            lost.extend(missing.map(|(path, kind)| format!("{file}: {path} ({kind})")));
+        }
+    }
+    assert!(lost.is_empty(), "removed or changed: {lost:#?}");
+    Ok(())
+}

@@ -1,0 +1,244 @@
+//! Restores of a cluster that changed after its backup. `applications.rs` follows the guide's disaster recovery.
+//!
+//! The lost cluster has its manager on h1 and a worker on h2. After the backup, h3 joins, services change and the CA is
+//! rotated. Each scenario restores the same file again, on h4.
+
+use std::time::Duration;
+
+use shoal_tests::bed::{Bed, Host, Result, image};
+use shoal_tests::cluster::{Cluster, Running};
+
+const SOON: Duration = Duration::from_secs(120);
+const RESTORE: &str = "shoal-manager restore --passphrase-file passphrase";
+const SERVICES: [&str; 3] = ["steady", "db", "late"];
+
+struct Lost {
+    cluster: Cluster,
+    containers: [Vec<Running>; 3],
+}
+
+shoal_tests::scenarios!(
+    after_later_changes: Lost,
+    lost_cluster,
+    [
+        bad_input_changes_nothing,
+        agents_keep_their_containers_and_the_differences_are_listed,
+        a_second_restore_of_the_same_file_takes_over,
+        a_manager_of_the_lost_cluster_returns_without_harm,
+        resumed_tasks_wait_for_held_and_missing_volumes,
+    ]
+);
+
+fn create(host: &Host, name: &str, node: &str, options: &str) -> Result<String> {
+    host.sh(&format!(
+        "shoal service create --name {name} --no-resolve-image --update-monitor 0s --restart-delay 0s \
+         --constraint node.hostname=={node} {options} shoal/idle:1"
+    ))
+}
+
+fn lost_cluster() -> Result<Lost> {
+    let bed = Bed::new(4)?;
+    image::load(&bed.hosts()[1..3])?;
+    let cluster = Cluster::form_with(bed, 1, 2)?;
+    let (manager, spare) = (cluster.bed.host(1), cluster.bed.host(4));
+    manager.sh("echo hush | shoal secret create key - && shoal node update --label-add zone=a h2")?;
+    manager.sh("echo hush | shoal registry login --username ci --password-stdin registry.example")?;
+    create(manager, "steady", "h2", "--secret key")?;
+    create(manager, "db", "h2", "--mount source=data,target=/data")?;
+    create(manager, "files", "h2", "--mount source=files,target=/data")?;
+    manager.sh(
+        "shoal exec files sh -c 'echo kept >/data/file' && shoal volume backup --live -o files.tar.gz files",
+    )?;
+    manager.sh(
+        "echo 'a passphrase' >passphrase && shoal cluster backup --passphrase-file passphrase -o cluster.age",
+    )?;
+
+    let token = cluster.ok("cluster join-token worker --quiet")?;
+    cluster
+        .bed
+        .host(3)
+        .sh(&format!("shoal-agent join {} --token {token}", manager.address()))?;
+    create(manager, "late", "h3", "")?;
+    manager.sh("shoal service update --env-add AFTER=backup db && shoal service rm files")?;
+    manager.wait_sh("the volume to be free", SOON, "shoal volume rm --force files")?;
+    cluster.ok("cluster ca --rotate --force")?;
+
+    for file in ["passphrase", "cluster.age", "files.tar.gz"] {
+        manager.copy_to(spare, file)?;
+    }
+    manager.power_off()?;
+    let containers = SERVICES.map(|service| cluster.running(service));
+    assert!(
+        containers.iter().all(|running| running.len() == 1),
+        "{containers:?}"
+    );
+    Ok(Lost { cluster, containers })
+}
+
+impl Lost {
+    /// The host for the restore, with a manager that belongs to no cluster.
+    fn spare(&self) -> Result<&Host> {
+        let spare = self.cluster.bed.host(4);
+        spare.sh("shoal-manager status | grep -q waiting || shoal-manager leave --force")?;
+        Ok(spare)
+    }
+
+    /// Restores the backup and reconnects h2 and h3. Returns the reconnect command.
+    fn restore(&self) -> Result<String> {
+        let output = self.spare()?.exec(&format!("{RESTORE} cluster.age"))?;
+        assert!(
+            output.stderr.contains("shoal cluster ca --rotate"),
+            "{}",
+            output.text()
+        );
+        let output = output.ok()?;
+        let reconnect = output
+            .lines()
+            .find(|line| line.contains("shoal-agent reconnect"))
+            .expect("the command is printed");
+        for host in [2, 3] {
+            self.cluster.bed.host(host).sh(reconnect)?;
+        }
+        Ok(reconnect.to_owned())
+    }
+
+    fn wait_output(&self, command: &str, text: &str) -> Result<String> {
+        let check =
+            format!("output=$({command} 2>&1); echo \"$output\"; echo \"$output\" | grep -q '{text}'");
+        self.cluster.bed.host(4).wait_sh(text, SOON, &check)
+    }
+
+    fn assert_containers_kept(&self) {
+        assert_eq!(
+            SERVICES.map(|service| self.cluster.running(service)),
+            self.containers
+        );
+    }
+}
+
+fn bad_input_changes_nothing(lost: &Lost) -> Result<()> {
+    let spare = lost.spare()?;
+    spare.sh("echo wrong >wrong; head -c -20 cluster.age >truncated.age
+         cp cluster.age altered.age; printf xxxx | dd of=altered.age bs=1 seek=900 conv=notrunc")?;
+    // The daemon has its own mount namespace, so it is restarted to see the small disk.
+    let small_disk =
+        "mount -t tmpfs -o size=1m tmpfs /var/lib/shoal/manager && systemctl restart shoal-manager";
+    let usual_disk =
+        "systemctl stop shoal-manager && umount /var/lib/shoal/manager && systemctl start shoal-manager";
+    for (command, message) in [
+        (
+            "shoal-manager restore --passphrase-file wrong cluster.age".to_owned(),
+            "the passphrase is wrong",
+        ),
+        (format!("{RESTORE} truncated.age"), "truncated or was altered"),
+        (format!("{RESTORE} altered.age"), "truncated or was altered"),
+        (format!("{RESTORE} files.tar.gz"), "not a cluster backup"),
+        (
+            format!("{small_disk} && {RESTORE} cluster.age"),
+            "nothing was restored",
+        ),
+    ] {
+        let refusal = spare.refused(&command)?;
+        assert!(refusal.contains(message), "{command}: {refusal}");
+        assert_eq!(
+            spare.sh("find /var/lib/shoal/manager /var/lib/shoal/identity -type f 2>/dev/null; true")?,
+            ""
+        );
+    }
+    spare.sh(usual_disk)?;
+    let dry_run = spare.sh(&format!("{RESTORE} --dry-run cluster.age"))?;
+    assert!(
+        dry_run.contains("services 3") && dry_run.contains("nothing was changed"),
+        "{dry_run}"
+    );
+    assert!(spare.sh("shoal-manager status")?.contains("waiting"));
+    Ok(())
+}
+
+fn agents_keep_their_containers_and_the_differences_are_listed(lost: &Lost) -> Result<()> {
+    lost.restore()?;
+    for difference in [
+        "h1 .*has not reconnected",
+        "h2 .*task db.1.* no longer runs",
+        "h2 .*container db.1.* is not in the backup",
+        "h2 .*volume files is gone",
+        "h3 .*is not in the backup, so",
+        "h3 .*container late.1",
+    ] {
+        lost.wait_output("shoal cluster status", difference)?;
+    }
+    for (command, text) in [
+        ("secret ls", "key"),
+        ("registry ls", "registry.example"),
+        ("node inspect h2", "zone"),
+    ] {
+        lost.wait_output(&format!("shoal {command}"), text)?;
+    }
+    let spare = lost.cluster.bed.host(4);
+    let live = spare.refused(&format!("{RESTORE} cluster.age"))?;
+    assert!(live.contains("this host is a manager of cluster"), "{live}");
+    let early = spare.refused("shoal cluster resume")?;
+    assert!(early.contains("these nodes have not reconnected: h1"), "{early}");
+    let paused = spare.refused("shoal service scale steady=2")?;
+    assert!(paused.contains("scheduling is paused"), "{paused}");
+    lost.assert_containers_kept();
+    Ok(())
+}
+
+fn a_second_restore_of_the_same_file_takes_over(lost: &Lost) -> Result<()> {
+    lost.restore()?;
+    // The first restored cluster gets ahead of the backup, as it would in real use.
+    lost.cluster
+        .bed
+        .host(4)
+        .sh("for n in $(seq 20); do shoal node update --label-add n=$n h2; done")?;
+    lost.cluster
+        .bed
+        .host(4)
+        .sh("shoal node update --availability pause h3")?;
+    lost.restore()?;
+    lost.wait_output("shoal cluster status", "h2 .*container db.1")?;
+    let log = lost.cluster.bed.host(2).log("shoal-agent")?;
+    assert!(!log.contains("set not obeyed"), "{log}");
+    lost.assert_containers_kept();
+    Ok(())
+}
+
+fn a_manager_of_the_lost_cluster_returns_without_harm(lost: &Lost) -> Result<()> {
+    let reconnect = lost.restore()?;
+    let old = lost.cluster.bed.host(1);
+    old.boot()?;
+    old.wait_sh(
+        "the old cluster to miss its workers",
+        SOON,
+        "shoal node ls | grep 'h2 .*down'",
+    )?;
+    lost.wait_output("shoal node ls", "h2 .*ready")?;
+    let refusal = old.refused(&reconnect)?;
+    assert!(refusal.contains("shoal-manager leave --force"), "{refusal}");
+    old.sh(&format!("shoal-manager leave --force && {reconnect}"))?;
+    lost.wait_output("shoal node ls", "h1 .*ready")?;
+    lost.assert_containers_kept();
+    old.power_off()
+}
+
+fn resumed_tasks_wait_for_held_and_missing_volumes(lost: &Lost) -> Result<()> {
+    lost.restore()?;
+    let spare = lost.cluster.bed.host(4);
+    lost.wait_output("shoal cluster status", "h2 .*container db.1")?;
+    spare.sh("shoal node rm --force h1 && shoal cluster resume")?;
+    lost.wait_output("shoal why db", "waits for volume data")?;
+    lost.wait_output("shoal why files.1", "shoal volume restore files FILE")?;
+    lost.assert_containers_kept();
+
+    spare.sh("shoal volume restore files files.tar.gz && shoal cluster purge --force")?;
+    lost.wait_output("shoal exec files cat /data/file", "^kept$")?;
+    lost.wait_output("shoal exec db sh -c 'echo after=$AFTER'", "^after=$")?;
+    assert_eq!(lost.cluster.running("db").len(), 1);
+    lost.cluster.wait_running("late", 0, SOON)?;
+    assert_eq!(lost.cluster.running("steady"), lost.containers[0]);
+
+    spare.sh("shoal cluster join-token --rotate worker && shoal cluster ca --rotate --force")?;
+    lost.wait_output("shoal exec steady cat /run/secrets/key", "^hush$")
+        .map(drop)
+}

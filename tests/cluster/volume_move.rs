@@ -1,0 +1,143 @@
+//! `shoal volume move` between real Engines.
+
+use std::time::Duration;
+
+use shoal_tests::bed::{Result, wait_for};
+use shoal_tests::cluster::Cluster;
+
+const SOON: Duration = Duration::from_secs(120);
+
+shoal_tests::scenarios!(
+    moves,
+    cluster,
+    [
+        a_volume_moves_with_its_service_and_the_source_stays,
+        a_move_survives_its_command_and_its_manager,
+        a_cancelled_move_leaves_the_volume_on_its_source,
+        a_driver_backed_volume_is_refused,
+        a_move_to_a_node_that_dies_is_rolled_back,
+    ]
+);
+
+fn cluster() -> Result<Cluster> {
+    Cluster::new(3, 1)
+}
+
+/// Creates a service with a volume of the same name on h2, writes a file, and then allows it to run on any node.
+fn create(cluster: &Cluster, name: &str, options: &str) -> Result<()> {
+    cluster.ok(&format!(
+        "service create --name {name} --no-resolve-image --update-monitor 0s --constraint node.hostname==h2 \
+         --mount source={name},target=/data {options}"
+    ))?;
+    cluster.ok(&format!(
+        "exec {name} sh -c 'echo kept >/data/file; chown 70:70 /data/file'"
+    ))?;
+    let pinned = cluster
+        .bed
+        .host(1)
+        .refused(&format!("shoal volume move --to h3 {name}"))?;
+    assert!(pinned.contains("cannot run on h3"), "{pinned}");
+    cluster
+        .ok(&format!(
+            "service update --constraint-rm node.hostname==h2 {name}"
+        ))
+        .map(drop)
+}
+
+/// A task that ignores SIGTERM, which holds the move in its first step for the grace period.
+const SLOW_TO_STOP: &str = "--stop-grace-period 12s shoal/idle:1 sleep 100000";
+
+fn assert_serves_on(cluster: &Cluster, name: &str, host: usize) -> Result<()> {
+    let read = format!("shoal exec {name} sh -c 'cat /data/file; stat -c %u /data/file'");
+    assert_eq!(
+        cluster.bed.host(1).wait_sh("the task to run", SOON, &read)?,
+        "kept\n70"
+    );
+    assert_eq!(cluster.wait_running(name, 1, SOON)?[0].host, host);
+    Ok(())
+}
+
+fn has_volume(cluster: &Cluster, host: usize, name: &str) -> bool {
+    cluster
+        .bed
+        .host(host)
+        .engine_get(&format!("/volumes/{name}"))
+        .is_ok_and(|volume| volume["Name"] == name)
+}
+
+fn a_volume_moves_with_its_service_and_the_source_stays(cluster: &Cluster) -> Result<()> {
+    create(cluster, "plain", "shoal/idle:1")?;
+    cluster.ok("volume move --to h3 plain")?;
+    assert_eq!(
+        cluster.running("plain").len(),
+        1,
+        "the command returned before the task ran"
+    );
+    assert_serves_on(cluster, "plain", 3)?;
+    assert!(has_volume(cluster, 2, "plain"));
+
+    let occupied = cluster.bed.host(1).refused("shoal volume move --to h2 plain")?;
+    assert!(
+        occupied.contains("node h2 already has a volume plain"),
+        "{occupied}"
+    );
+    cluster.ok("service update --force plain")?;
+    assert_serves_on(cluster, "plain", 3)?;
+
+    cluster.ok("volume rm --force --node h2 plain")?;
+    cluster.ok("volume move --to h2 --remove-source plain")?;
+    assert_serves_on(cluster, "plain", 2)?;
+    assert!(!has_volume(cluster, 3, "plain"));
+    Ok(())
+}
+
+fn a_move_survives_its_command_and_its_manager(cluster: &Cluster) -> Result<()> {
+    create(cluster, "interrupted", SLOW_TO_STOP)?;
+    let manager = cluster.bed.host(1);
+    let command = "shoal volume move --to h3 --remove-source interrupted";
+    let interrupt = "until shoal volume ls | grep -q 'being moved'; do sleep 0.2; done; kill -KILL $!";
+    manager.sh(&format!("{command} >/dev/null 2>&1 & {interrupt}"))?;
+    manager.kill("shoal-manager", "KILL")?;
+    manager.wait_sh("the move to end", SOON, command)?;
+    assert_serves_on(cluster, "interrupted", 3)?;
+    assert!(!has_volume(cluster, 2, "interrupted"));
+    Ok(())
+}
+
+fn a_cancelled_move_leaves_the_volume_on_its_source(cluster: &Cluster) -> Result<()> {
+    create(cluster, "cancelled", SLOW_TO_STOP)?;
+    cluster.ok("volume move --detach --to h3 cancelled")?;
+    cluster.ok("volume move --cancel cancelled")?;
+    assert_serves_on(cluster, "cancelled", 2)?;
+    assert!(!has_volume(cluster, 3, "cancelled"));
+    Ok(())
+}
+
+fn a_driver_backed_volume_is_refused(cluster: &Cluster) -> Result<()> {
+    cluster
+        .bed
+        .host(2)
+        .sh("docker volume create --opt type=nfs --opt device=:/export --opt o=addr=127.0.0.1 remote")?;
+    let refused = cluster.bed.host(1).refused("shoal volume move --to h3 remote")?;
+    assert!(refused.contains("backed by a driver"), "{refused}");
+    Ok(())
+}
+
+fn a_move_to_a_node_that_dies_is_rolled_back(cluster: &Cluster) -> Result<()> {
+    create(cluster, "stranded", SLOW_TO_STOP)?;
+    cluster.ok("volume move --detach --remove-source --to h3 stranded")?;
+    cluster.bed.host(3).power_off()?;
+    wait_for("the move to fail", SOON, || {
+        let error = cluster
+            .ok("volume inspect --format '{{.MoveError}}' stranded")
+            .map_err(|e| e.to_string())?;
+        error.contains("node h3 is down").then_some(()).ok_or(error)
+    })?;
+    assert_serves_on(cluster, "stranded", 2)?;
+    let refused = cluster
+        .bed
+        .host(1)
+        .refused("shoal volume move --to h3 stranded")?;
+    assert!(refused.contains("node h3 is unreachable"), "{refused}");
+    Ok(())
+}
