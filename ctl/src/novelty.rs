@@ -68,6 +68,7 @@ mod tests {
         vec![Progress {
             id: "1".to_owned(),
             watched_ms: None,
+            down_nodes: Default::default(),
             failed: None,
             slots: vec![slot],
             service: "web".to_owned(),

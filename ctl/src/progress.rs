@@ -1,6 +1,6 @@
 //! How far services have come, as a value: looked up from what the cluster says, decided without asking anybody.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::reason::Reason;
 use shoal_proto::service::SlotKey;
@@ -31,6 +31,8 @@ pub struct Progress {
     pub watched_ms: Option<u64>,
     /// The last task that failed of those that were to be what is wanted: its output may say why.
     pub failed: Option<SlotLine>,
+    /// The nodes that are down and have unfinished tasks of the service. Those tasks neither count nor delay the wait.
+    pub down_nodes: BTreeSet<String>,
 }
 
 /// What one slot is at.
@@ -99,6 +101,11 @@ pub fn look(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         watched_ms: watched_ms.filter(|_| verdict == Verdict::Going),
         verdict,
         failed: failed(row, tasks),
+        down_nodes: tasks
+            .iter()
+            .filter(|t| !is_known(t))
+            .map(|t| t.node.clone())
+            .collect(),
     }
 }
 
@@ -154,6 +161,7 @@ pub fn look_removed(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
             Verdict::Going
         },
         watched_ms: None,
+        down_nodes: BTreeSet::new(),
         failed: None,
     })
 }
@@ -189,6 +197,7 @@ pub fn look_drained(id: &str, node: &str, all: &[TaskRow]) -> Progress {
             Verdict::Going
         },
         watched_ms: None,
+        down_nodes: BTreeSet::new(),
         failed: None,
     }
 }
@@ -212,7 +221,7 @@ fn word(row: &ServiceRow) -> &'static str {
 /// Runs, or ended as it was meant to: what is to run once and did.
 fn settled(row: &TaskRow) -> bool {
     match row.task.status.state {
-        TaskState::Running => row.task.plan.desired.wants_to_run(),
+        TaskState::Running => row.task.plan.desired.wants_to_run() && is_known(row),
         TaskState::Complete => gave_up(row).is_some(),
         _ => false,
     }
@@ -240,7 +249,7 @@ fn newest_per_slot(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
 
 /// Per slot the newest task that is to end and to be forgotten, while its container may still be there.
 fn stopping(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
-    let leaves = |t: &&TaskRow| t.task.plan.desired == DesiredState::Remove && alive(t);
+    let leaves = |t: &&TaskRow| t.task.plan.desired == DesiredState::Remove && alive(t) && is_known(t);
     per_slot(tasks.iter().filter(leaves), |row| row.task.id)
 }
 
@@ -286,11 +295,13 @@ fn verdict(
         }
     }
     if done >= row.desired {
-        let wanted = newest.values().filter(|t| t.task.plan.desired.wants_to_run());
+        let wanted = newest
+            .values()
+            .filter(|t| t.task.plan.desired.wants_to_run() && is_known(t));
         // Those that are too many are told to stop when the leader has looked.
         let too_many = wanted.count() as u64 > row.desired;
         let leaves = |t: &TaskRow| !t.task.plan.desired.wants_to_run() || !t.up_to_date;
-        return if is_watched || too_many || tasks.iter().any(|t| leaves(t) && alive(t)) {
+        return if is_watched || too_many || tasks.iter().any(|t| leaves(t) && alive(t) && is_known(t)) {
             Verdict::Going
         } else {
             rolled_back.map_or(Verdict::Converged, Verdict::RolledBack)
@@ -313,6 +324,11 @@ fn verdict(
 /// Its container may still be there.
 fn alive(row: &TaskRow) -> bool {
     row.task.plan.node.is_some() && !row.task.status.state.is_terminal()
+}
+
+/// False while the task's node is down.
+const fn is_known(row: &TaskRow) -> bool {
+    row.unknown_since.is_none()
 }
 
 /// Why an ended task gets no successor, if it gets none.

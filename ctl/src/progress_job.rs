@@ -38,6 +38,7 @@ pub(crate) fn look(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> Prog
         slots,
         verdict,
         watched_ms: None,
+        down_nodes: Default::default(),
         failed: last_failed(now),
     }
 }

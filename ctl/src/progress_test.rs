@@ -137,6 +137,26 @@ fn a_service_has_converged_when_every_slot_runs_the_wanted_revision_and_nothing_
 }
 
 #[test]
+fn a_task_on_a_node_that_is_down_neither_counts_nor_delays_the_wait() {
+    let on_down_node = |which, desired| TaskRow {
+        unknown_since: Some(Timestamp::ZERO),
+        ..task(0, 2, which, desired, TaskState::Running)
+    };
+    let running = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
+    for desired in [
+        DesiredState::Running,
+        DesiredState::Shutdown,
+        DesiredState::Remove,
+    ] {
+        let progress = look(&service(1, None), &[running.clone(), on_down_node(OLD, desired)]);
+        assert_eq!((progress.done, progress.verdict), (1, Verdict::Converged));
+        assert_eq!(progress.down_nodes, ["h1".to_owned()].into());
+    }
+    let progress = look(&service(1, None), &[on_down_node(NEW, DesiredState::Running)]);
+    assert_eq!((progress.done, progress.verdict), (0, Verdict::Going));
+}
+
+#[test]
 fn what_is_too_many_is_waited_for_before_the_leader_has_told_it_to_stop() {
     let tasks = [
         task(1, 1, NEW, DesiredState::Running, TaskState::Running),

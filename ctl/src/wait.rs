@@ -236,6 +236,8 @@ struct Waiting {
     watched: BTreeMap<String, Instant>,
     /// Services that are not waited for any longer, although something ails them.
     excused: BTreeSet<String>,
+    /// The nodes that were reported as down.
+    down_nodes: BTreeSet<String>,
 }
 
 impl Waiting {
@@ -250,6 +252,7 @@ impl Waiting {
             told: false,
             watched: BTreeMap::new(),
             excused: BTreeSet::new(),
+            down_nodes: BTreeSet::new(),
         }
     }
 
@@ -281,6 +284,7 @@ impl Waiting {
         }
         self.count_forgotten(&mut found);
         self.count_down(&mut found);
+        self.warn_of_down_nodes(&found);
         if found != self.last {
             self.last = found;
             if self.novelty.is_new(&self.last) {
@@ -295,6 +299,16 @@ impl Waiting {
             self.display.tell_waiting(&self.last);
         }
         end
+    }
+
+    fn warn_of_down_nodes(&mut self, found: &[Progress]) {
+        for node in found.iter().flat_map(|progress| &progress.down_nodes) {
+            if self.down_nodes.insert(node.clone()) {
+                self.display.warn(&format!(
+                    "node {node} is down; its tasks do not count as running, and are stopped or updated when it returns"
+                ));
+            }
+        }
     }
 
     /// What is left of the time for which updates watch their tasks, by the clock here: that of the cluster may differ.

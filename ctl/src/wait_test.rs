@@ -16,6 +16,7 @@ fn waiting(verdicts: &[Verdict]) -> Waiting {
         slots: Vec::new(),
         verdict: verdict.clone(),
         watched_ms: None,
+        down_nodes: Default::default(),
         failed: None,
     };
     waiting.last = verdicts.iter().enumerate().map(progress).collect();

@@ -27,6 +27,7 @@ mod mesh;
 mod names;
 mod network;
 mod one_host;
+mod outage;
 mod preflight;
 mod restore;
 mod shutdown;

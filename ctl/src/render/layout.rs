@@ -155,6 +155,7 @@ mod tests {
             total: 2,
             word: "running",
             watched_ms: None,
+            down_nodes: Default::default(),
             failed: None,
             slots: vec![slot(1), slot(2)],
             verdict: if running {

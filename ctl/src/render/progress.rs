@@ -222,6 +222,7 @@ mod tests {
             total: 2,
             word: "running",
             watched_ms: None,
+            down_nodes: Default::default(),
             failed: None,
             slots: vec![SlotLine {
                 slot: "web.1".to_owned(),

@@ -116,6 +116,13 @@ pub fn runs(state: &State, task: &Task) -> bool {
     task.status.state == TaskState::Running && node.is_some_and(|node| !is_lost(node))
 }
 
+/// Since when the state of an unfinished task is unknown, because its node is down.
+#[must_use]
+pub fn lost_since(state: &State, task: &Task) -> Option<Timestamp> {
+    let node = state.node(task.plan.node?)?;
+    (is_lost(node) && !task.status.state.is_terminal()).then_some(node.status.since)
+}
+
 /// Whether a node does not answer.
 #[must_use]
 pub fn is_lost(node: &Node) -> bool {

@@ -12,6 +12,7 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::update::{Approval, Direction, Rollout, RolloutState};
 
 use super::depends::{self, fill_slots, given_up, is_as_asked, is_so};
+use super::evict::lost_since;
 use super::scope::Scope;
 use super::slot::is_open;
 use super::{crash_loop, restart};
@@ -182,10 +183,13 @@ impl Found<'_, '_> {
         crash_loop::of(slot).is_some_and(|crashes| self.is_older(crashes.since))
     }
 
-    /// Whether a task has waited for a place since before, or follows others that crashed.
+    /// Whether a task was already pending, in a crash loop or on a node that is down when the deploy began.
     fn is_ill(&self, task: &Task) -> bool {
         let slot = self.scope.state.slot(task.plan.service, task.plan.slot);
-        slot.is_some_and(|slot| self.loops(slot)) || (comes(task) && self.is_older(task.meta.created_at))
+        let lost = lost_since(self.scope.state, task).filter(|_| task.plan.desired.wants_to_run());
+        slot.is_some_and(|slot| self.loops(slot))
+            || lost.is_some_and(|since| self.is_older(since))
+            || (comes(task) && self.is_older(task.meta.created_at))
     }
 
     /// Whether some slot is ill, and all others are as asked for.

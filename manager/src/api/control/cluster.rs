@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
+use shoal_core::orchestrator::evict::runs;
 use shoal_core::state::{Group, State};
 use shoal_proto::cluster::{Cluster, ClusterSpec, Recovery};
 use shoal_proto::identity::{Caller, JoinToken, Role};
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 use shoal_proto::node::NodeState;
-use shoal_proto::task::TaskState;
 use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
 
@@ -43,11 +43,7 @@ pub(super) async fn status(
         .filter(|manager| manager.voter && manager.reachable)
         .count();
     let voters = managers.iter().filter(|manager| manager.voter).count();
-    let running = view
-        .state
-        .tasks()
-        .filter(|task| task.status.state == TaskState::Running)
-        .count();
+    let running = view.state.tasks().filter(|task| runs(&view.state, task)).count();
     let message = wire::ClusterStatus {
         cluster_id: cluster.id.to_string(),
         spec: Some((&cluster.spec).into()),

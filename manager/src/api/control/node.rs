@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use shoal_core::orchestrator::evict::runs;
 use shoal_core::state::{Group, State};
 use shoal_proto::limits::{KEY_BYTES_MAX, MAP_ENTRIES_MAX};
 use shoal_proto::node::{Availability, Node, NodePlan, Role};
-use shoal_proto::task::TaskState;
 use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
 
@@ -59,7 +59,7 @@ fn fits(filters: &Filters, node: &Node) -> bool {
 fn row(api: &Api, state: &State, managers: &[wire::ManagerStatus], node: &Arc<Node>) -> wire::NodeRow {
     let running = state
         .tasks_on_node(node.id)
-        .filter(|task| task.status.state == TaskState::Running)
+        .filter(|task| runs(state, task))
         .count();
     let id = node.id.to_string();
     wire::NodeRow {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use shoal_core::orchestrator::evict::{lost_since, runs};
 use shoal_core::orchestrator::job;
 use shoal_core::orchestrator::scope::Scope;
 use shoal_core::plan::Plan;
@@ -71,7 +72,7 @@ const fn mode_name(mode: &Mode) -> &'static str {
 
 fn row(state: &State, service: &Arc<Service>) -> wire::ServiceRow {
     let tasks = || state.tasks_of_service(service.id);
-    let in_state = |wanted: TaskState| tasks().filter(|task| task.status.state == wanted).count() as u64;
+    let count = |counts: &dyn Fn(&Task) -> bool| tasks().filter(|task| counts(task)).count() as u64;
     let slots = |counts: &dyn Fn(&Task) -> bool| {
         let slots = tasks().filter(|task| counts(task)).map(|task| task.plan.slot);
         slots.collect::<BTreeSet<_>>().len() as u64
@@ -92,7 +93,7 @@ fn row(state: &State, service: &Arc<Service>) -> wire::ServiceRow {
     let completed = if service.settings.mode.is_job() {
         slots(&|task| job::is_record(state, task))
     } else {
-        in_state(TaskState::Complete)
+        count(&|task| task.status.state == TaskState::Complete)
     };
     let template = state
         .revision(service.revision)
@@ -107,7 +108,7 @@ fn row(state: &State, service: &Arc<Service>) -> wire::ServiceRow {
     wire::ServiceRow {
         ipv6_addresses: ipv6.collect(),
         service: Some(service.as_ref().into()),
-        running_tasks: in_state(TaskState::Running),
+        running_tasks: count(&|task| runs(state, task)),
         desired_tasks: desired,
         completed_tasks: completed,
         image: container
@@ -120,11 +121,11 @@ fn row(state: &State, service: &Arc<Service>) -> wire::ServiceRow {
 }
 
 /// How many tasks a service that is on every node should have: also where the leader has not made them yet, so that
-/// nobody takes a new one for complete.
+/// nobody takes a new one for complete. Nodes that are down do not count.
 fn everywhere(state: &State, service: &Arc<Service>) -> u64 {
     let wanted = state
         .tasks_of_service(service.id)
-        .filter(|task| task.plan.desired.wants_to_run());
+        .filter(|task| task.plan.desired.wants_to_run() && lost_since(state, task).is_none());
     let mut slots: BTreeSet<SlotKey> = wanted.map(|task| task.plan.slot).collect();
     if let Some(scope) = Scope::of(state, service) {
         slots.extend(job::nodes_of(&scope).map(|node| SlotKey::Node(node.id)));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_core::orchestrator::content::is_up_to_date;
-use shoal_core::orchestrator::evict::is_lost;
+use shoal_core::orchestrator::evict::lost_since;
 use shoal_core::state::{State, fold_name};
 use shoal_core::why::task::crash_loop;
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
@@ -231,7 +231,7 @@ pub(crate) fn row(state: &State, task: &Arc<Task>, heard: &Progress) -> wire::Ta
     let template = revision.map(|revision| &revision.template);
     let ports = template.map(|template| template.host_ports.iter().map(Into::into).collect());
     let node = task.plan.node.and_then(|id| state.node(id));
-    let lost = node.filter(|node| is_lost(node) && !task.status.state.is_terminal());
+
     wire::TaskRow {
         task: Some(task.as_ref().into()),
         service_name: service.map(|service| service.name.clone()).unwrap_or_default(),
@@ -251,7 +251,7 @@ pub(crate) fn row(state: &State, task: &Arc<Task>, heard: &Progress) -> wire::Ta
         host_ports: ports.unwrap_or_default(),
         up_to_date: is_up_to_date(state, task),
         unheard_names: unheard_names(state, task),
-        unknown_since_ms: lost.map(|node| node.status.since.as_ms()),
+        unknown_since_ms: lost_since(state, task).map(|since| since.as_ms()),
     }
 }
 
