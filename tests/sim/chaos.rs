@@ -82,7 +82,11 @@ impl World {
         let now = self.clock();
         let mut cluster = Cluster {
             last_raft_id: MANAGERS as u64,
-            ..Cluster::founded(self.ids.cluster(now), 1, RootCa::default())
+            ..Cluster::founded(
+                self.ids.cluster(now),
+                shoal_proto::level::CURRENT,
+                RootCa::default(),
+            )
         };
         if self.mishap(30) {
             cluster.spec.evictions_per_minute = 8;

@@ -44,7 +44,11 @@ impl Bench {
         // No cluster has numbers in the overlay for more: they are measured without one.
         if nodes <= usize::from(OVERLAY_NUMBER_MAX) {
             let id = bench.ids.cluster(bench.now);
-            bench.apply(vec![put(Cluster::founded(id, 1, RootCa::default()))]);
+            bench.apply(vec![put(Cluster::founded(
+                id,
+                shoal_proto::level::CURRENT,
+                RootCa::default(),
+            ))]);
         }
         for number in 0..nodes {
             let node = bench.node(number);
