@@ -164,8 +164,8 @@ impl World {
     }
 
     /// What managers read of a proposal that another one wrote.
-    fn as_read(&self, proposal: &Proposal) -> Proposal {
-        let bytes = proposal.to_bytes();
+    fn as_read(&self, mut proposal: Proposal) -> Proposal {
+        let bytes = self.log.front.encode_entry(&mut proposal);
         let bytes = bytes.unwrap_or_else(|error| self.fail(&format!("{error}")));
         Proposal::from_bytes(&bytes).unwrap_or_else(|error| self.fail(&format!("{error}")))
     }
@@ -181,7 +181,7 @@ impl World {
             _ => None,
         };
         if self.log.last().is_multiple_of(WRITTEN_ENTRIES) {
-            proposal = self.as_read(&proposal);
+            proposal = self.as_read(proposal);
             foreseen = None;
         }
         let proposal = Arc::new(proposal);
