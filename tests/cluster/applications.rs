@@ -83,6 +83,7 @@ fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
     })?;
     let token = cluster.ok("cluster join-token worker --quiet")?;
     survivor.sh(&format!("shoal-agent join {} --token {token}", first.address()))?;
+    cluster.wait_ready(2)?;
     deploy(&cluster, 1)?;
     curl(
         &cluster,

@@ -76,14 +76,24 @@ fn a_flushed_ruleset_names_the_remedy_and_purge_leaves_no_bridge() -> Result<()>
     cluster.ok("service create --detach --name web --network front --no-resolve-image shoal/traffic:1")?;
     let hint = "shoal service ps --no-trunc web | grep 'run `systemctl restart docker`'";
     host.wait_sh("the remedy in the task's status", DEADLINE, hint)?;
-    let node_state = "shoal node ls | grep 'ready (network problem)'";
-    host.wait_sh("the problem in the node's state", DEADLINE, node_state)?;
-    host.sh("shoal cluster status 2>&1 | grep 'tasks on node h1 may be unreachable'")?;
     host.sh("systemctl restart docker")?;
     cluster.wait_running("web", 1, DEADLINE)?;
-    host.wait_sh("the problem to end", DEADLINE, &format!("! {node_state}"))?;
     host.sh(PURGE)?;
     let links = host.sh("ip -brief link")?;
     assert!(!links.contains("shl"), "{links}");
     Ok(())
+}
+
+#[test]
+fn a_node_whose_rules_are_refused_is_marked_until_they_apply() -> Result<()> {
+    let cluster = Cluster::new(1, 1)?;
+    let host = cluster.bed.host(1);
+    let marked = "shoal node ls | grep 'ready (network problem)'";
+    host.sh("mv /usr/sbin/nft /root/nft && ln -s /bin/false /usr/sbin/nft")?;
+    cluster.ok("service create --detach --name web --publish 80:8000 --no-resolve-image shoal/web:1")?;
+    host.wait_sh("the node to be marked", DEADLINE, marked)?;
+    host.sh("shoal cluster status 2>&1 | grep 'tasks on node h1 may be unreachable'")?;
+    host.sh("mv /root/nft /usr/sbin/nft")?;
+    host.wait_sh("the mark to be removed", DEADLINE, &format!("! {marked}"))
+        .map(drop)
 }

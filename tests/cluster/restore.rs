@@ -58,6 +58,7 @@ fn lost_cluster() -> Result<Lost> {
         .bed
         .host(3)
         .sh(&format!("shoal-agent join {} --token {token}", manager.address()))?;
+    cluster.wait_ready(3)?;
     create(manager, "late", "h3", "")?;
     manager.sh("shoal service update --env-add AFTER=backup db && shoal service rm files")?;
     manager.wait_sh("the volume to be free", SOON, "shoal volume rm --force files")?;
