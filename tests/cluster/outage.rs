@@ -15,6 +15,7 @@ services:
     deploy: {replicas: 2, update_config: {monitor: 0s}}
   each:
     image: shoal/idle:1
+    environment: [VERSION=$VERSION]
     deploy: {mode: global, update_config: {monitor: 0s}}
   db:
     image: shoal/idle:1
@@ -42,7 +43,7 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
         output.contains("node h2 is down") && output.contains("shop_db: 0/1"),
         "{output}"
     );
-    manager.sh("shoal service update --env-add A=1 shop_each && shoal service scale shop_web=1")?;
+    manager.sh("shoal service scale shop_web=1")?;
     assert_eq!(cluster.running("shop_web").len(), 1);
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use shoal_proto::dependency::Condition;
 use shoal_proto::reason::Reason;
-use shoal_proto::service::{Service, Slot};
+use shoal_proto::service::{Mode, Service, Slot};
 use shoal_proto::stack::StackRevision;
 use shoal_proto::task::{Task, TaskState};
 use shoal_proto::time::Timestamp;
@@ -108,7 +108,12 @@ fn judge_one(
             failed(restart::end_reason(last))
         };
     }
-    if last.is_some() && is_done_or_watched(&scope, now) {
+    // A global service gets no good revision while one of its nodes is down, so its other slots decide.
+    let lacks_node = service.settings.mode == Mode::Global
+        && state
+            .tasks_of_service(service.id)
+            .any(|task| lost_since(state, task).is_some());
+    if (last.is_some() || lacks_node) && is_done_or_watched(&scope, now) {
         return Verdict::Converged;
     }
     let watched = service
