@@ -69,6 +69,8 @@ fn the_json_keys_and_metrics_of_releases_remain() -> Result<()> {
     let bed = Bed::of(&[Engine::V20])?;
     image::load(bed.hosts())?;
     let cluster = Cluster::form(bed, 1)?;
+    // The log options are keys of a map, so set those that 0.1.0 had by default.
+    cluster.ok("cluster update --log-driver json-file --log-opt max-size=10m --log-opt max-file=3")?;
     let host = cluster.bed.host(1);
     for file in ["run", "compose.yaml"] {
         host.put(
