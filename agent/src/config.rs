@@ -111,6 +111,9 @@ pub struct RunArgs {
         value_name = "ADDR:PORT"
     )]
     pub health: SocketAddr,
+    /// Also serve /metrics on this address, without authentication, such as 0.0.0.0:9602
+    #[arg(long, env = "SHOAL_AGENT_METRICS", value_name = "ADDR:PORT")]
+    pub metrics_listen: Option<SocketAddr>,
 }
 
 /// Joining a cluster.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::sync::{Arc, Mutex};
 
+use futures::FutureExt as _;
 use shoal_daemon::args::label_map;
 use shoal_daemon::data_dir::{DataDirError, lock, make_dir};
 use shoal_daemon::health::{self, HealthError};
@@ -134,7 +135,14 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
     let path = &args.socket.socket;
     let socket = Socket::bind(path).map_err(DataDirError::at(path))?;
     let orders = take_orders(&socket, watched.clone());
-    health::serve(Kind::Agent, args.health, watched, stop.clone()).await?;
+    health::serve(
+        Kind::Agent,
+        args.health,
+        args.metrics_listen,
+        watched,
+        stop.clone(),
+    )
+    .await?;
     let mut home = Home::new(Kind::Agent, &args.host);
     home.sibling_socket = Some(args.manager_socket.clone());
     notify_ready();
@@ -379,7 +387,10 @@ impl Daemon {
             ipv6: Ipv6::of_host(),
             things: crate::things::Sources::of_host(self.args.resources.clone()),
         };
-        let engine: Arc<dyn Engine> = Arc::new(DockerEngine::new(&self.args.engine));
+        let engine: Arc<dyn Engine> = Arc::new(
+            DockerEngine::new(&self.args.engine)
+                .with_pull_ledger(self.args.host.data_dir.join("agent/pulled-images.json")),
+        );
         let contents = Contents::default();
         let parts = Parts {
             engine: Arc::clone(&engine),
@@ -408,7 +419,10 @@ impl Daemon {
             renew: Arc::default(),
             shown,
         };
-        let session = tokio::spawn(session::run(link, stopped));
+        let ended = CancellationToken::new();
+        let on_end = ended.clone().drop_guard();
+        tokio::spawn(session::export_usage(&link, ended.clone()));
+        let session = tokio::spawn(session::run(link, stopped).inspect(move |_| drop(on_end)));
         Ok(Running {
             membership,
             store,
@@ -416,6 +430,7 @@ impl Daemon {
             stop,
             agent,
             session,
+            ended,
             shown: shown_seen,
         })
     }
@@ -428,12 +443,9 @@ impl Daemon {
             tokio::select! {
                 () = self.stop.cancelled() => return End::Stopped,
                 Ok(()) = progress.changed() => {}
-                changed = shown.changed() => {
-                    if changed.is_err() {
-                        // The session's task has ended: only a removal ends it by itself.
-                        return End::Removed(running.last_words());
-                    }
-                }
+                Ok(()) = shown.changed() => {}
+                // Only a removal ends the session task by itself.
+                () = running.ended.cancelled() => return End::Removed(running.last_words()),
                 Some(order) = self.orders.recv() => match order {
                     Order::Init(..) | Order::Unlock(..) | Order::Recover(..) | Order::Restore(..) => order.refuse(FOR_MANAGERS),
                     Order::Leave(how, answer) => return End::Left(how, answer),
@@ -478,6 +490,8 @@ struct Running {
     stop: watch::Sender<bool>,
     agent: JoinHandle<()>,
     session: JoinHandle<Ended>,
+    /// Cancelled when the session task ends.
+    ended: CancellationToken,
     shown: watch::Receiver<Shown>,
 }
 

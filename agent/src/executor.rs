@@ -250,7 +250,9 @@ impl Executor {
         } = preparation;
         self.check_required_volumes(*cluster, &assigned.required_volumes)
             .await?;
-        if let Some(words) = self.keeper.port_problem(assigned.service).await {
+        if let Some(words) = self.keeper.port_problem(assigned.service).await
+            && !self.task_holds_port(*cluster, &words).await
+        {
             return Err(Outcome::Failed(EngineError::Refused(words)));
         }
         self.images(assigned, plan).await.map_err(Outcome::Failed)?;
@@ -272,6 +274,19 @@ impl Executor {
             .await
             .map_err(Outcome::Failed)?;
         Ok(container)
+    }
+
+    /// Whether a task publishes the port that `problem` names, in host mode. The managers accept no such conflict in the end
+    /// state of a deploy, so that task is about to be replaced.
+    async fn task_holds_port(&self, cluster: ClusterId, problem: &str) -> bool {
+        for listed in self.engine.list(cluster).await.unwrap_or_default() {
+            let container = self.engine.inspect(&listed.id).await.ok().flatten();
+            let mut ports = container.iter().flat_map(|container| &container.host_ports);
+            if ports.any(|(_, port)| problem.starts_with(&format!("port {port}/"))) {
+                return true;
+            }
+        }
+        false
     }
 
     async fn check_required_volumes(&self, cluster: ClusterId, required: &[String]) -> Result<(), Outcome> {
@@ -331,6 +346,14 @@ impl Executor {
             let place = this.places.acquire().await;
             let started = this.engine.start(&container).await;
             drop(place);
+            if let Err(error) = &started
+                && is_network_gone(error)
+                && this.engine.remove(&container).await.is_ok()
+            {
+                // The container refers to the deleted network by its id, so the task must be prepared again.
+                this.look_now(container, task).await;
+                return this.tell(News::Outcome(task, Outcome::Later(error.to_string())));
+            }
             let started = match started {
                 Err(EngineError::Refused(words)) => match memory::explain_start(&words, memory_limit) {
                     Some(message) => Err(EngineError::Refused(message)),
@@ -400,4 +423,10 @@ impl Executor {
         let outcome = result.map_or_else(Outcome::Failed, |()| Outcome::Done);
         self.tell(News::Outcome(task, outcome));
     }
+}
+
+/// `docker network prune` deletes a network whose containers have not started yet.
+fn is_network_gone(error: &EngineError) -> bool {
+    let message = error.to_string();
+    message.contains("network") && message.contains("not found")
 }

@@ -180,7 +180,8 @@ fn step_task(local: &mut Local, by_task: &ByTask<'_>, task: TaskId, world: &Worl
     plan.actions.extend(action);
 }
 
-/// A running container that is in no assignment, and that has a volume of a task which is about to start.
+/// A running container that mounts a volume of a task which is about to start, and that is either in no assignment or a
+/// stopping task of another service. A renamed service must not write to its volume together with its former self.
 fn volume_holder<'c>(local: &Local, by_task: &ByTask<'c>, assigned: &Assigned) -> Option<Predecessor<'c>> {
     local
         .records
@@ -191,15 +192,22 @@ fn volume_holder<'c>(local: &Local, by_task: &ByTask<'c>, assigned: &Assigned) -
         .0
         .iter()
         .filter(|seen| seen.state == ContainerState::Running);
-    let mut unassigned = running.filter(|seen| !local.assignments.tasks.contains_key(&seen.task));
-    unassigned.find_map(|seen| {
+    let is_leaving = |other: &Assigned| other.service != assigned.service && !other.desired.wants_to_run();
+    let mut holders = running.filter(|seen| local.assignments.tasks.get(&seen.task).is_none_or(is_leaving));
+    holders.find_map(|seen| {
         let volume = seen
             .volumes
             .iter()
             .find(|name| mounts.iter().any(|mount| mount.volume() == Some(name)))?;
-        Some(Predecessor::HoldsVolume {
-            container: &seen.name,
-            volume,
+        let is_known = local.assignments.tasks.contains_key(&seen.task)
+            || local.assignments.removed.contains(&seen.task);
+        Some(if is_known {
+            Predecessor::Present(seen.task)
+        } else {
+            Predecessor::HoldsVolume {
+                container: &seen.name,
+                volume,
+            }
         })
     })
 }

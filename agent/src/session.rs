@@ -31,6 +31,7 @@ use crate::engine::{Engine, NodeFacts};
 
 use backoff::{Backoff, Said};
 pub use content::Contents;
+pub use usage::export as export_usage;
 
 /// Hints at a leader followed in a row before the wait.
 const REDIRECTS_MAX: usize = 4;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Parser as _;
 use shoal_ctl::cli::Cli;
 use shoal_ctl::exit::{self, Exit};
-use shoal_ctl::render::output;
+use shoal_ctl::render::{escape, output};
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
@@ -36,7 +36,7 @@ fn main() -> ExitCode {
             None => exit.into(),
         },
         Err(error) => {
-            anstream::eprintln!("error: {error:#}");
+            anstream::eprintln!("error: {}", escape::paragraph(&format!("{error:#}")));
             exit::of(&error).into()
         }
     }

@@ -70,6 +70,8 @@ mod tests {
             watched_ms: None,
             down_nodes: Default::default(),
             failed: None,
+            is_crashing: false,
+            decision: None,
             slots: vec![slot],
             service: "web".to_owned(),
             done,

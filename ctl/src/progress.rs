@@ -9,6 +9,7 @@ use shoal_proto::update::{Direction, RolloutState};
 
 use crate::client::{ServiceRow, TaskRow};
 use crate::progress_job;
+use crate::render::escape;
 
 /// One service on its way.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,9 +31,26 @@ pub struct Progress {
     /// All slots run what is wanted, and are watched for so much longer, milliseconds: whether they stay is not known.
     pub watched_ms: Option<u64>,
     /// The last task that failed of those that were to be what is wanted: its output may say why.
-    pub failed: Option<SlotLine>,
+    pub failed: Option<Failure>,
+    /// Whether tasks are in a crash loop that no update policy will end.
+    pub is_crashing: bool,
+    /// What the cluster decided about a failed or paused update, with the commands that apply.
+    pub decision: Option<String>,
     /// The nodes that are down and have unfinished tasks of the service. Those tasks neither count nor delay the wait.
     pub down_nodes: BTreeSet<String>,
+}
+
+/// A task that failed or was rejected.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Failure {
+    /// The task's id.
+    pub task: String,
+    /// Such as `web.1`.
+    pub name: String,
+    /// The node, the exit code and the reason, as a sentence.
+    pub message: String,
+    /// Whether a later task of the same revision runs or has completed in its slot.
+    pub is_overcome: bool,
 }
 
 /// What one slot is at.
@@ -101,12 +119,40 @@ pub fn look(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
         watched_ms: watched_ms.filter(|_| verdict == Verdict::Going),
         verdict,
         failed: failed(row, tasks),
-        down_nodes: tasks
-            .iter()
-            .filter(|t| !is_known(t))
-            .map(|t| t.node.clone())
-            .collect(),
+        is_crashing: row.status.crashing > 0
+            && row
+                .service
+                .rollout
+                .as_ref()
+                .is_none_or(|rollout| rollout.state == RolloutState::Completed),
+        decision: decision(row),
+        down_nodes: down_nodes(tasks.iter()),
     }
+}
+
+fn down_nodes<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> BTreeSet<String> {
+    tasks
+        .filter(|row| !is_known(row))
+        .map(|row| row.node.clone())
+        .collect()
+}
+
+fn decision(row: &ServiceRow) -> Option<String> {
+    let (name, rollout) = (&row.service.name, row.service.rollout.as_ref()?);
+    let reason = rollout
+        .reason
+        .as_ref()
+        .filter(|reason| !matches!(reason, Reason::Operator(_)))?;
+    let text = match (rollout.direction, rollout.state) {
+        (Direction::Rollback, RolloutState::Running) => format!("{name}: rolling back, because {reason}"),
+        (Direction::Update, RolloutState::Paused) if matches!(reason, Reason::TooManyFailures { .. }) => {
+            format!(
+                "{name}: the update is paused; `shoal service rollback {name}` undoes it, and `shoal service update --continue {name}` goes on"
+            )
+        }
+        _ => return None,
+    };
+    Some(escape::line(&text))
 }
 
 /// How long the tasks that are as wanted are watched, once all are there: the last ones of an update, and those of a
@@ -126,26 +172,64 @@ fn watched_ms(row: &ServiceRow, fit: &[&TaskRow]) -> Option<u64> {
     is_watched.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
 }
 
-/// The last task that failed of the content that is wanted, or of the one that a rollback leads away from.
-fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<SlotLine> {
-    let back = row.service.rollout.as_ref();
-    let back = back.filter(|rollout| rollout.direction == Direction::Rollback);
-    let left = back.map(|rollout| rollout.from);
-    let tried = |t: &&TaskRow| t.up_to_date || Some(t.task.plan.revision) == left;
-    last_failed(tasks.iter().filter(tried))
+/// The last task that failed of the revision on trial: the wanted one, or the one that a rollback leads away from.
+fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<Failure> {
+    let rollback = row
+        .service
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.direction == Direction::Rollback);
+    // A paused rollback has failed itself.
+    let left = rollback
+        .filter(|rollout| rollout.state != RolloutState::Paused)
+        .map(|rollout| rollout.from);
+    let abandoned = last_failed(tasks.iter().filter(|t| Some(t.task.plan.revision) == left));
+    let is_rolling_back = rollback.is_some_and(|rollout| rollout.state == RolloutState::Running);
+    let wanted = last_failed(tasks.iter().filter(|t| t.up_to_date));
+    let abandoned = abandoned.map(|failure| Failure {
+        is_overcome: !is_rolling_back,
+        ..failure
+    });
+    if row.status.crashing > 0 && !is_rolling_back {
+        wanted.or(abandoned)
+    } else {
+        abandoned.or(wanted)
+    }
 }
 
 /// The one of these tasks that failed last.
-pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Option<SlotLine> {
-    let failed = tasks.filter(|row| row.task.status.state == TaskState::Failed);
-    let last = failed.max_by_key(|row| (row.task.status.since, row.task.id));
-    last.map(slot_line)
+pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Option<Failure> {
+    let tasks: Vec<&TaskRow> = tasks.collect();
+    let failed = tasks
+        .iter()
+        .filter(|row| matches!(row.task.status.state, TaskState::Failed | TaskState::Rejected));
+    let last = failed.max_by_key(|row| (row.task.status.since, row.task.id))?;
+    let (name, status, note) = (last.name(), &last.task.status, note(last));
+    let code = status
+        .exit_code
+        .filter(|code| !note.contains(&format!("exit code {code}")));
+    let code = code
+        .map(|code| format!(" with exit code {code}"))
+        .unwrap_or_default();
+    let message = format!("{name} {} on {}{code}: {note}", status.state, last.node);
+    let overcomes = |row: &&TaskRow| {
+        let is_later = row.task.plan.slot == last.task.plan.slot && row.task.id > last.task.id;
+        is_later && matches!(row.task.status.state, TaskState::Running | TaskState::Complete)
+    };
+    Some(Failure {
+        task: last.task.id.to_string(),
+        name,
+        message: escape::line(message.trim_end_matches(": ")),
+        is_overcome: tasks.iter().any(overcomes),
+    })
 }
 
 /// Looks at what is left of a service that is removed; none when nothing of it is known any more.
 #[must_use]
 pub fn look_removed(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
-    let last = per_slot(tasks.iter(), |row| (alive(row), row.task.id));
+    let last = per_slot(tasks.iter().filter(|row| is_known(row)), |row| {
+        (alive(row), row.task.id)
+    });
     let left = last.values().filter(|row| alive(row)).count() as u64;
     let total = last.len() as u64;
     Some(Progress {
@@ -161,8 +245,10 @@ pub fn look_removed(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
             Verdict::Going
         },
         watched_ms: None,
-        down_nodes: BTreeSet::new(),
+        down_nodes: down_nodes(tasks.iter()),
         failed: None,
+        is_crashing: false,
+        decision: None,
     })
 }
 
@@ -171,7 +257,11 @@ pub fn look_removed(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
 #[must_use]
 pub fn look_drained(id: &str, node: &str, all: &[TaskRow]) -> Progress {
     let here = |row: &&TaskRow| row.task.plan.node.is_some_and(|node| node.text() == *id);
-    let left: Vec<&TaskRow> = all.iter().filter(here).filter(|row| alive(row)).collect();
+    let left: Vec<&TaskRow> = all
+        .iter()
+        .filter(here)
+        .filter(|row| alive(row) && is_known(row))
+        .collect();
     let slots = left.iter().map(|row| {
         let successor = all.iter().find(|other| {
             let same = (other.task.plan.service, other.task.plan.slot)
@@ -197,8 +287,10 @@ pub fn look_drained(id: &str, node: &str, all: &[TaskRow]) -> Progress {
             Verdict::Going
         },
         watched_ms: None,
-        down_nodes: BTreeSet::new(),
+        down_nodes: down_nodes(all.iter().filter(here)),
         failed: None,
+        is_crashing: false,
+        decision: None,
     }
 }
 
@@ -387,7 +479,7 @@ impl SlotLine {
     /// The state and what is worth telling about it, in one line.
     #[must_use]
     pub fn what(&self) -> String {
-        let note = self.note.replace('\n', " ");
+        let note = escape::line(&self.note);
         let state = if self.stops {
             "stopping".to_owned()
         } else {

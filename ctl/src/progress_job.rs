@@ -40,5 +40,7 @@ pub(crate) fn look(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> Prog
         watched_ms: None,
         down_nodes: Default::default(),
         failed: last_failed(now),
+        is_crashing: row.status.crashing > 0,
+        decision: None,
     }
 }

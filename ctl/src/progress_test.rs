@@ -50,6 +50,7 @@ fn service(replicas: u64, rollout: Option<(Direction, RolloutState)>) -> Service
         platforms: Vec::new(),
         stack: String::new(),
         ipv6_addresses: Default::default(),
+        status: Default::default(),
     }
 }
 

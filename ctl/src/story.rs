@@ -68,12 +68,14 @@ pub fn tell(before: Option<&Thing>, after: Option<&Thing>) -> Vec<Told> {
         (Some(Thing::Content(_, before)), Some(Thing::Content(kind, after))) => {
             content_story(*kind, before, after)
         }
-        (_, Some(Thing::Rules)) => vec![told(
-            ("cluster", "rules"),
-            None,
-            "updated",
-            "its rules changed".to_owned(),
-        )],
+        (Some(Thing::Rules(before)), Some(Thing::Rules(after))) if before != after => {
+            vec![told(
+                ("cluster", "rules"),
+                None,
+                "updated",
+                "its rules changed".to_owned(),
+            )]
+        }
         // A task that is forgotten ended before, a service was removed before it is gone.
         (Some(Thing::Task(_) | Thing::Service(_) | Thing::Stack(_)), None) => Vec::new(),
         (Some(thing), None) => plain(thing, "removed", None),
@@ -82,7 +84,12 @@ pub fn tell(before: Option<&Thing>, after: Option<&Thing>) -> Vec<Told> {
     }
 }
 
-fn told((kind, name): (&'static str, &str), at: Option<Timestamp>, event: &str, words: String) -> Told {
+pub(crate) fn told(
+    (kind, name): (&'static str, &str),
+    at: Option<Timestamp>,
+    event: &str,
+    words: String,
+) -> Told {
     let own = |of: &str| {
         if kind == of {
             name.to_owned()
@@ -119,7 +126,7 @@ fn meta(thing: &Thing) -> Option<&Meta> {
         Thing::Content(_, row) => Some(&row.meta),
         Thing::Volume(volume) => Some(&volume.meta),
         Thing::Stack(stack) => Some(&stack.meta),
-        Thing::Rules => None,
+        Thing::Rules(_) => None,
     }
 }
 
@@ -132,7 +139,7 @@ fn plain(thing: &Thing, event: &str, meta: Option<&Meta>) -> Vec<Told> {
         Thing::Content(ContentKind::Secret, row) => ("secret", row.name.as_str().into()),
         Thing::Content(ContentKind::Config, row) => ("config", row.name.as_str().into()),
         Thing::Volume(volume) => ("volume", volume.name.as_str().into()),
-        Thing::Task(_) | Thing::Stack(_) | Thing::Rules => return Vec::new(),
+        Thing::Task(_) | Thing::Stack(_) | Thing::Rules(_) => return Vec::new(),
     };
     let word = if kind == "node" && event == "created" {
         "joined"

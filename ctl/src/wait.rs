@@ -2,97 +2,26 @@
 //!
 //! Ctrl-C ends the waiting, never the operation.
 
+mod args;
 mod look;
+mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use clap::Args;
-use serde_json::{Value, json};
+pub use args::WaitArgs;
+pub use report::CrashLoop;
 use tokio::time::Instant;
 
-use crate::client::{Changes, Cluster, LogOptions};
-use crate::exit::{self, Ends, Exit};
+use crate::client::{Changes, Cluster};
+use crate::exit::{Ends, Exit};
 use crate::novelty::Novelty;
-use crate::progress::{Progress, SlotLine, Verdict};
-use crate::render::output::{Format, say};
+use crate::progress::{Failure, Progress, Verdict};
+use crate::render::output::Format;
 use crate::render::progress::{Display, Loudness};
-use crate::values::{Invalid, duration_ms, show_duration};
 
 /// After so long it is told what is waited for.
 const TELL_AFTER: Duration = Duration::from_secs(10);
-/// Log lines shown of a task that failed.
-const LOG_LINES: u64 = 10;
-/// They are shown if they come within this time.
-const LOG_WITHIN: Duration = Duration::from_secs(5);
-
-/// Options of every command that waits.
-#[derive(Debug, Clone, Copy, Args)]
-pub struct WaitArgs {
-    /// Return at once, without waiting until it is done
-    #[arg(short, long)]
-    pub detach: bool,
-    /// Show no progress
-    #[arg(short, long)]
-    pub quiet: bool,
-    /// text; or json: an object a line on standard output for each news, the last with the outcome
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "text",
-        hide_possible_values = true
-    )]
-    pub format: Format,
-    /// Stop waiting after so long without progress; it goes on in the cluster
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = patience)]
-    pub timeout: Duration,
-}
-
-impl WaitArgs {
-    /// Prints what was accepted, such as an id, line by line.
-    pub fn say(&self, text: &str) {
-        match self.format {
-            Format::Table => drop(say(text)),
-            Format::Json => {
-                for line in text.lines() {
-                    say(&format!("{}\n", json!({"Type": "accepted", "Message": line})));
-                }
-            }
-        }
-    }
-
-    /// The same for a command that may only say what it would do: then nothing is accepted, and nothing to wait for.
-    #[must_use]
-    pub const fn only_planned_if(mut self, dry_run: bool) -> Self {
-        self.detach = self.detach && !dry_run;
-        self
-    }
-
-    /// Carries out a command that may wait, and tells a program how it has ended: its last line, whatever came before.
-    ///
-    /// # Errors
-    /// Those of the command, and an interruption.
-    pub async fn carry_out(
-        self,
-        command: impl Future<Output = anyhow::Result<Exit>>,
-    ) -> anyhow::Result<Exit> {
-        let ended = tokio::select! {
-            // What the command itself says of an interruption goes first.
-            biased;
-            ended = command => ended,
-            _ = tokio::signal::ctrl_c() => Err(exit::interrupted()),
-        };
-        if self.format == Format::Json {
-            say(&format!("{}\n", outcome(&ended, self.detach)));
-        }
-        ended
-    }
-}
-
-fn patience(text: &str) -> Result<Duration, Invalid> {
-    duration_ms(text).map(Duration::from_millis)
-}
-
 /// What is waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
@@ -138,10 +67,25 @@ pub async fn all(
     goals: BTreeMap<String, Goal>,
     args: WaitArgs,
 ) -> anyhow::Result<Exit> {
-    until_carried_out(cluster, goals, args, async |_| false).await
+    let word = done_word(&goals);
+    let exit = until_carried_out(cluster, goals, args, async |_| false).await?;
+    args.print_done(word);
+    Ok(exit)
 }
 
-/// As [`all`]; `is_carried_out` asks the managers whether the order is, for the sake of [`Goal::Found`].
+/// The word for having reached these goals. `None` if there are none.
+#[must_use]
+pub fn done_word(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
+    let all = |meant: Goal| goals.values().all(|goal| *goal == meant);
+    match () {
+        () if goals.is_empty() => None,
+        () if all(Goal::Removed) => Some("removed"),
+        () if all(Goal::Drained) => Some("drained"),
+        () => Some("converged"),
+    }
+}
+
+/// As [`all`], without the last word. `is_carried_out` asks the managers whether the order is, for the sake of [`Goal::Found`].
 ///
 /// # Errors
 /// As [`all`].
@@ -177,7 +121,15 @@ where
         goals.keys().cloned().collect()
     };
     let mut changes = Changes::of(watched);
-    let mut waiting = Waiting::new(goals, loudness, args.timeout);
+    let mut waiting = Waiting::new(
+        goals,
+        loudness,
+        Duration::from_millis(args.timeout_ms()),
+        args.crash_timeout(),
+    );
+    if args.quiet {
+        cluster.be_quiet();
+    }
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
     loop {
@@ -189,6 +141,7 @@ where
             if let Some(end) = waiting.step(found) {
                 return anyhow::Ok(Some(end));
             }
+            report::news(cluster, &mut waiting).await;
             changes.next(cluster).await;
             Ok(None)
         };
@@ -197,19 +150,9 @@ where
             _ = &mut interrupted => Some(End::Interrupted),
         };
         if let Some(end) = ended {
-            return finish(cluster, &mut waiting, end).await;
+            return report::finish(cluster, &mut waiting, end).await;
         }
     }
-}
-
-/// The last line for programs.
-fn outcome(ended: &anyhow::Result<Exit>, is_detached: bool) -> Value {
-    let (exit, message) = match ended {
-        Ok(exit) if is_detached => (*exit, "accepted, and not waited for".to_owned()),
-        Ok(exit) => (*exit, String::new()),
-        Err(error) => (exit::of(error), format!("{error:#}")),
-    };
-    json!({"Type": "outcome", "ExitCode": exit.code(), "Message": message})
 }
 
 /// How the waiting ended.
@@ -218,6 +161,8 @@ enum End {
     Done,
     RolledBack(String),
     Failed(String),
+    /// Tasks kept crashing for the whole crash timeout.
+    Crashing(String),
     /// Somebody else removed what was waited for.
     Gone(String),
     NoProgress,
@@ -238,10 +183,22 @@ struct Waiting {
     excused: BTreeSet<String>,
     /// The nodes that were reported as down.
     down_nodes: BTreeSet<String>,
+    crash_timeout: Duration,
+    /// Since when crashing services, and those that depend on them, are all that is left.
+    crashing_since: Option<Instant>,
+    /// The services whose first failure was reported.
+    failures: BTreeSet<String>,
+    /// The decisions that were reported.
+    decisions: BTreeSet<String>,
 }
 
 impl Waiting {
-    fn new(goals: BTreeMap<String, Goal>, loudness: Loudness, give_up_after: Duration) -> Self {
+    fn new(
+        goals: BTreeMap<String, Goal>,
+        loudness: Loudness,
+        give_up_after: Duration,
+        crash_timeout: Duration,
+    ) -> Self {
         Self {
             display: Display::new(loudness),
             goals,
@@ -253,6 +210,10 @@ impl Waiting {
             watched: BTreeMap::new(),
             excused: BTreeSet::new(),
             down_nodes: BTreeSet::new(),
+            crash_timeout,
+            crashing_since: None,
+            failures: BTreeSet::new(),
+            decisions: BTreeSet::new(),
         }
     }
 
@@ -293,7 +254,7 @@ impl Waiting {
             }
             self.display.show(&self.last);
         }
-        let end = self.end();
+        let end = self.end().or_else(|| self.crash_loop());
         if end.is_none() && self.progressed.elapsed() > TELL_AFTER && !self.told {
             self.told = true;
             self.display.tell_waiting(&self.last);
@@ -382,83 +343,44 @@ impl Waiting {
         }
     }
 
-    /// Of each service that failed, the task that did so last: by now its slot may have another one.
-    fn blamed(&self) -> impl Iterator<Item = &SlotLine> {
+    /// Ends the wait once only crash loops have been left for the crash timeout. Many programs crash until their database is up.
+    fn crash_loop(&mut self) -> Option<End> {
+        let going: Vec<&Progress> = self
+            .last
+            .iter()
+            .filter(|progress| progress.verdict == Verdict::Going)
+            .collect();
+        if going.is_empty() || !going.iter().all(|progress| progress.is_crashing) {
+            self.crashing_since = None;
+            return None;
+        }
+        let describe = |progress: &&Progress| {
+            progress
+                .failed
+                .as_ref()
+                .map_or_else(|| progress.summary(), |failure| failure.message.clone())
+        };
+        let has_lasted = self.crashing_since.get_or_insert_with(Instant::now).elapsed() >= self.crash_timeout;
+        has_lasted.then(|| End::Crashing(going.iter().map(describe).collect::<Vec<_>>().join("; ")))
+    }
+
+    /// The services that failed, each with the task that did so last. Its slot may have another task by now.
+    fn blamed(&self) -> impl Iterator<Item = (&Progress, &Failure)> {
         let has_failed = |p: &&Progress| match p.verdict {
             Verdict::Paused(_) | Verdict::GivenUp(_) | Verdict::RolledBack(_) => true,
-            Verdict::Going | Verdict::Converged | Verdict::Waits(_) => false,
+            Verdict::Going => p.is_crashing,
+            Verdict::Converged | Verdict::Waits(_) => false,
         };
-        let failed = self.last.iter().filter(has_failed);
-        failed.filter_map(|p| p.failed.as_ref())
+        self.last
+            .iter()
+            .filter(has_failed)
+            .filter_map(|p| Some((p, p.failed.as_ref()?)))
     }
 
     /// The command that shows the first that is not done.
     fn unfinished(&self) -> Option<String> {
         let going = self.last.iter().find(|p| p.verdict.is_open());
         going.or(self.last.first()).map(Progress::command)
-    }
-}
-
-async fn finish(cluster: &mut Cluster, waiting: &mut Waiting, end: End) -> anyhow::Result<Exit> {
-    waiting.display.finish();
-    let see = waiting
-        .unfinished()
-        .map_or(String::new(), |command| format!("; `{command}` shows it"));
-    match end {
-        End::Done => {
-            let all = |meant: Goal| waiting.goals.values().all(|goal| *goal == meant);
-            waiting.display.tell_done(match () {
-                () if all(Goal::Removed) => "removed",
-                () if all(Goal::Drained) => "drained",
-                () => "converged",
-            });
-            Ok(Exit::Done)
-        }
-        End::RolledBack(why) => {
-            show_failed_logs(cluster, waiting).await;
-            Err(Ends::with(Exit::RolledBack, why))
-        }
-        End::Failed(why) => {
-            show_failed_logs(cluster, waiting).await;
-            Err(Ends::with(Exit::Failed, why))
-        }
-        End::Gone(what) => Err(Ends::with(
-            Exit::Refused,
-            format!("{what} was removed by somebody else meanwhile"),
-        )),
-        End::NoProgress => Err(Ends::with(
-            Exit::TimedOut,
-            format!(
-                "no progress for {}, it goes on in the cluster{see}",
-                show_duration(waiting.give_up_after.as_millis() as u64)
-            ),
-        )),
-        End::Interrupted => Err(Ends::with(
-            Exit::Interrupted,
-            format!("interrupted, it goes on in the cluster{see}"),
-        )),
-    }
-}
-
-/// The last lines of the tasks because of which services failed, as far as they can be had: they explain more than any
-/// state.
-async fn show_failed_logs(cluster: &mut Cluster, waiting: &Waiting) {
-    use futures::StreamExt as _;
-    for slot in waiting.blamed().take(2) {
-        let options = LogOptions {
-            tail: Some(LOG_LINES),
-            ..LogOptions::default()
-        };
-        let read = async {
-            let lines = cluster.logs(std::slice::from_ref(&slot.task), options).await?;
-            anyhow::Ok(lines.take(LOG_LINES as usize).collect::<Vec<_>>().await)
-        };
-        let Ok(Ok(lines)) = tokio::time::timeout(LOG_WITHIN, read).await else {
-            continue;
-        };
-        for line in lines.into_iter().flatten() {
-            anstream::eprintln!("{} | {}", slot.slot, String::from_utf8_lossy(&line.line));
-        }
     }
 }
 

@@ -1,12 +1,18 @@
 //! When waiting ends, and what is said of it.
 
-use shoal_proto::task::TaskState;
+use serde_json::json;
 
+use super::args::outcome;
 use super::*;
 
 fn waiting(verdicts: &[Verdict]) -> Waiting {
     let goals = (0..verdicts.len()).map(|at| (at.to_string(), Goal::Converged));
-    let mut waiting = Waiting::new(goals.collect(), Loudness::Quiet, Duration::from_secs(60));
+    let mut waiting = Waiting::new(
+        goals.collect(),
+        Loudness::Quiet,
+        Duration::from_secs(60),
+        Duration::ZERO,
+    );
     let progress = |(at, verdict): (usize, &Verdict)| Progress {
         id: at.to_string(),
         service: format!("s{at}"),
@@ -18,6 +24,8 @@ fn waiting(verdicts: &[Verdict]) -> Waiting {
         watched_ms: None,
         down_nodes: Default::default(),
         failed: None,
+        is_crashing: false,
+        decision: None,
     };
     waiting.last = verdicts.iter().enumerate().map(progress).collect();
     waiting
@@ -28,16 +36,15 @@ fn the_output_shown_is_that_of_the_task_that_failed_and_not_of_its_successor() {
     let why = || "1 of 1 slots failed".to_owned();
     let mut waiting = waiting(&[Verdict::Paused(why()), Verdict::Converged]);
     for progress in &mut waiting.last {
-        progress.failed = Some(SlotLine {
-            slot: format!("{}.1", progress.service),
-            state: TaskState::Failed,
-            stops: false,
-            note: String::new(),
-            is_heard: false,
-            task: String::new(),
+        progress.failed = Some(Failure {
+            name: format!("{}.1", progress.service),
+            ..Failure::default()
         });
     }
-    let blamed: Vec<&str> = waiting.blamed().map(|slot| slot.slot.as_str()).collect();
+    let blamed: Vec<&str> = waiting
+        .blamed()
+        .map(|(_, failure)| failure.name.as_str())
+        .collect();
     assert_eq!(
         blamed,
         ["s0.1"],
@@ -87,4 +94,19 @@ fn who_waits_for_another_service_is_waited_for_until_something_failed() {
         end(Verdict::GivenUp("exit code 1".to_owned())),
         Some(End::Failed(failed))
     );
+}
+
+#[test]
+fn a_crash_loop_ends_the_wait_only_when_the_other_services_have_settled() {
+    let mut waiting = waiting(&[
+        Verdict::Going,
+        Verdict::Going,
+        Verdict::Waits("waits for s0".to_owned()),
+    ]);
+    waiting.last[0].is_crashing = true;
+    assert_eq!(waiting.crash_loop(), None);
+    waiting.last[1].verdict = Verdict::Converged;
+    assert!(matches!(waiting.crash_loop(), Some(End::Crashing(_))));
+    waiting.crash_timeout = Duration::from_secs(3_600);
+    assert_eq!(waiting.crash_loop(), None);
 }

@@ -554,7 +554,7 @@ async fn a_program_that_goes_on_after_an_event_is_told_when_others_were_missed()
     let event = |what| wire::WatchEvent {
         index: 9,
         what: Some(what),
-        before: None,
+        ..Default::default()
     };
     let asked = AtomicUsize::new(0);
     let ended = run(

@@ -83,6 +83,9 @@ pub struct RunArgs {
         value_name = "ADDR:PORT"
     )]
     pub health: SocketAddr,
+    /// Also serve /metrics on this address, without authentication, such as 0.0.0.0:9601
+    #[arg(long, env = "SHOAL_MANAGER_METRICS", value_name = "ADDR:PORT")]
+    pub metrics_listen: Option<SocketAddr>,
 }
 
 /// Founding a cluster.
@@ -135,6 +138,8 @@ impl RuleArgs {
             },
             address_pool_prefix: self.address_pool_prefix.unwrap_or(default.address_pool_prefix),
             overlay_subnet: self.overlay_subnet.unwrap_or(default.overlay_subnet),
+            always_resolve_images: true,
+            prune_images: true,
             ..default
         }
     }

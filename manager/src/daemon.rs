@@ -123,7 +123,14 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
     let path = &args.socket.socket;
     let socket = Socket::bind(path).map_err(DataDirError::at(path))?;
     let (state, watched) = watch::channel(waiting());
-    let health = health::serve(Kind::Manager, args.health, watched.clone(), stop.clone()).await?;
+    let health = health::serve(
+        Kind::Manager,
+        args.health,
+        args.metrics_listen,
+        watched.clone(),
+        stop.clone(),
+    )
+    .await?;
     let (service, mut orders) = LocalService::new(Kind::Manager, watched);
     let daemon = Daemon {
         args,

@@ -42,6 +42,7 @@ fn args(place: &TempDir) -> RunArgs {
             socket: place.path().join("run/manager.sock"),
         },
         health: free_address(),
+        metrics_listen: None,
     }
 }
 

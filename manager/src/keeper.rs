@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use shoal_core::ids::IdSource;
+use shoal_core::orchestrator::evict::is_lost;
+use shoal_core::orchestrator::reaper::is_idle;
+use shoal_core::scheduler::volumes::needed_on;
 use shoal_core::stack::outcome::follow;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal, State};
 use shoal_proto::cluster::{Cluster, REMOVED_NODES_MAX};
-use shoal_proto::id::NodeId;
 use shoal_proto::node::{Node, Role};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
@@ -108,7 +110,9 @@ async fn look_at_node(
         return Ok(());
     }
     let mut group = Group::new();
-    group.guard(Guard::Unreferenced(ObjectKey::Node(node.id)));
+    if !is_lost(node) {
+        group.guard(Guard::Unreferenced(ObjectKey::Node(node.id)));
+    }
     forget(&mut group, state, node, leader.now());
     propose(leader, raft, group, format!("node rm {}", node.name())).await
 }
@@ -133,17 +137,11 @@ async fn follow_stacks(leader: &LeaderHandle, raft: &RaftHandle, state: &State) 
     Ok(())
 }
 
-/// Tasks on a node that have not ended.
-#[must_use]
-pub fn tasks_left(state: &State, node: NodeId) -> usize {
-    state
-        .tasks_on_node(node)
-        .filter(|task| !task.status.state.is_terminal())
-        .count()
-}
-
+/// Whether a node that is being removed may go. One that is down will never report that its tasks have stopped.
 fn is_drained(state: &State, node: &Node) -> bool {
-    node.plan.removing_since.is_some() && tasks_left(state, node.id) == 0
+    node.plan.removing_since.is_some()
+        && (is_lost(node) || is_idle(state.tasks_on_node(node.id)))
+        && needed_on(state, node.id).is_empty()
 }
 
 /// Out of Raft first, then out of the plan: the role says manager exactly while it is a member.

@@ -168,9 +168,12 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, decider: &m
         // Seen before the state is read: what is applied from here on wakes the next look.
         applied.mark_unchanged();
         let state = machine.state();
-        let Some((seen, now)) = handle.look(&state) else {
+        let Some((mut seen, now)) = handle.look(&state) else {
             return;
         };
+        let voters = raft.members().voters.into_iter();
+        let unreachable = voters.filter(|voter| !raft.is_reachable(voter.raft_id));
+        seen.set_unreachable_managers(unreachable.filter_map(|voter| voter.node.parse().ok()).collect());
         let step = match decider.step(raft, state, seen, now).await {
             Ok(step) => step,
             Err(error) => {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use shoal_core::state::limit::WATCH_EVENTS_MAX;
 use shoal_core::state::watch::{Entries, Interest, Ring, Since};
 use shoal_core::state::{GroupResult, LEVEL, Proposal, State};
+use shoal_proto::time::Timestamp;
 use tokio::sync::watch;
 
 use crate::raft::{Frozen, Machine, MachineError};
@@ -84,6 +85,18 @@ impl StateMachine {
         self.ring().oldest()
     }
 
+    /// The time of the entry at `index`, while its events are kept.
+    #[must_use]
+    pub fn time_of(&self, index: u64) -> Option<Timestamp> {
+        self.ring().time_of(index)
+    }
+
+    /// The time up to which events were discarded. Zero if none were.
+    #[must_use]
+    pub fn discarded_until(&self) -> Timestamp {
+        self.ring().discarded_until()
+    }
+
     fn ring(&self) -> std::sync::MutexGuard<'_, Ring> {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -94,8 +107,9 @@ impl Machine for StateMachine {
         let proposal = Proposal::from_bytes(entry).map_err(|error| MachineError(with_causes(&error)))?;
         let mut next = State::clone(&self.state.load());
         let applied = next.apply(index, &proposal);
+        let at = next.newest_time();
         self.state.store(Arc::new(next));
-        self.ring().push(index, applied.events);
+        self.ring().push(index, at, applied.events);
         self.applied.send_replace(index);
         let reply = Reply {
             index,
@@ -118,7 +132,7 @@ impl Machine for StateMachine {
     fn restore(&self, bytes: &[u8]) -> Result<(), MachineError> {
         let state = State::from_snapshot(bytes).map_err(|error| MachineError(with_causes(&error)))?;
         let index = state.index();
-        *self.ring() = Ring::new(index, WATCH_EVENTS_MAX);
+        *self.ring() = Ring::after(&state, WATCH_EVENTS_MAX);
         self.state.store(Arc::new(state));
         self.applied.send_replace(index);
         Ok(())

@@ -46,7 +46,8 @@ async fn carry_out(cli: Cli) -> anyhow::Result<ExitCode> {
 }
 
 async fn run(args: RunArgs) -> ExitCode {
-    log_to_stderr("info,openraft=error");
+    // openraft logs an error for every peer that stops. The manager logs the consequences itself.
+    log_to_stderr("info,openraft=off");
     // Whatever is written from here on is nobody else's to read.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let stop = stopped_by_signal("stopping");

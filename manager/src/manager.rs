@@ -8,8 +8,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use shoal_core::state::Proposal;
+use shoal_daemon::health;
 use shoal_daemon::home::{Home, HomeError};
 use shoal_daemon::local::LocalService;
 use shoal_daemon::socket::Socket;
@@ -199,6 +200,11 @@ impl Manager {
         let members: Arc<dyn Members> = Arc::new(StateMembers(move || machine.state()));
         let api = self.open_api(peers);
         let forward = api.forward_layer();
+        let scraped = api.clone();
+        self.spawn(health::collect_until(
+            move || scraped.clone().metrics().boxed(),
+            stop.clone().cancelled_owned(),
+        ));
         let routes = Routes::new(self.ca.clone().into_server()).add_service(api.control());
 
         let limits = AcceptLimits::default();
@@ -305,6 +311,22 @@ impl Manager {
         let (state, own) = (self.machine.state(), self.live.load());
         let shown = own.certificate();
         standing_so_far(&state, &self.identity, &shown.key(), shown.signed_at())
+    }
+
+    /// Why this manager cannot take part in the cluster's decisions. Any entry fails `/healthz`.
+    #[must_use]
+    pub fn problems(&self) -> Vec<String> {
+        let no_quorum = self
+            .raft
+            .is_quorum_lost()
+            .then(|| self.raft.no_quorum().to_string());
+        let full = self
+            .raft
+            .disk()
+            .borrow()
+            .as_ref()
+            .map(|full| format!("the disk of {} is full", full.path.display()));
+        no_quorum.into_iter().chain(full).collect()
     }
 
     /// host:port of every manager the state knows.

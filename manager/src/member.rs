@@ -329,6 +329,10 @@ async fn watch_fate(daemon: &Daemon, manager: &Manager) -> Fate {
                 changes
             });
         }
+        let problems = manager.problems();
+        daemon
+            .state
+            .send_if_modified(|state| std::mem::replace(&mut state.problems, problems) != state.problems);
         let every = if is_led(manager) { ASK_EVERY } else { ASK_IN_DOUBT };
         if asked.elapsed() > every {
             if let Some(fate) = ask_around(daemon, manager).await {

@@ -9,7 +9,7 @@ use shoal_core::state::{Change, Group, LEVEL, Proposal, State};
 use shoal_daemon::data_dir::wipe_dir;
 use shoal_daemon::home::{Home, Member};
 use shoal_daemon::order::{RestoreOrder, Restored};
-use shoal_proto::cluster::{Cluster, Recovery, Restore};
+use shoal_proto::cluster::{Cluster, ClusterSpec, Recovery, Restore};
 use shoal_proto::identity::{Credentials, Identity, PrivateKey, Role, Roots, Subject};
 use shoal_proto::node::{self, ManagerMembership, Node, NodeState, NodeStatus};
 use shoal_proto::object::Cause;
@@ -201,6 +201,11 @@ fn restored_cluster(state: &State, backup: &Cluster, backup_at: Timestamp, now: 
             restored_at: now,
             paused: true,
         }),
+        spec: ClusterSpec {
+            // The nodes may run images that the backup does not name.
+            prune_images: false,
+            ..backup.spec.clone()
+        },
         ..backup.clone()
     }
 }

@@ -53,6 +53,9 @@ pub struct Cluster {
     /// The last restore from a backup, if there was one.
     #[serde(default)]
     pub restore: Option<Restore>,
+    /// When a backup of the cluster was last sent to an operator.
+    #[serde(default)]
+    pub last_backup_at: Option<Timestamp>,
 }
 
 impl Cluster {
@@ -76,6 +79,7 @@ impl Cluster {
             recovery: None,
             shut_out: None,
             restore: None,
+            last_backup_at: None,
         }
     }
 
@@ -185,6 +189,12 @@ pub struct ClusterSpec {
     /// Whether services may ask for what gives away their node.
     #[serde(default)]
     pub privileged: Privileged,
+    /// Whether clients resolve image tags at every deploy, rather than only when the image in the file changed.
+    #[serde(default)]
+    pub always_resolve_images: bool,
+    /// Whether nodes delete the images that they pulled and that no kept revision names.
+    #[serde(default)]
+    pub prune_images: bool,
 }
 
 /// Whether services may ask for what gives away their node. What runs stays as it is.
@@ -240,6 +250,8 @@ impl Default for ClusterSpec {
             overlay_subnet: default_overlay_subnet(),
             content_history_limit: default_content_history_limit(),
             privileged: Privileged::Allow,
+            always_resolve_images: false,
+            prune_images: false,
         }
     }
 }

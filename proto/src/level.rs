@@ -52,13 +52,23 @@ const fn added(level: u32, owner: &'static str, member: &'static str, feature: &
 /// Every addition to a stored type.
 pub const ADDITIONS: &[Addition] = &[
     added(2, "Assigned", "required_volumes", "a restored cluster"),
+    added(2, "Cluster", "last_backup_at", "the time of the last backup"),
     added(2, "Cluster", "restore", "a restored cluster"),
+    added(
+        2,
+        "ClusterSpec",
+        "always_resolve_images",
+        "`--resolve-images always`",
+    ),
+    added(2, "ClusterSpec", "prune_images", "`--prune-images`"),
+    added(2, "Endpoint", "names", "a task's own DNS names"),
     added(
         2,
         "EngineOptions",
         "domain_name",
         "`domainname` without `hostname`",
     ),
+    added(2, "NodeDescription", "full_disk", "a node's full disk"),
     added(2, "NodeDescription", "level", "an agent's level"),
     added(
         2,

@@ -12,6 +12,7 @@ pub mod dependency;
 pub mod digest;
 pub mod engine;
 pub mod generic;
+pub mod health;
 pub mod hook;
 pub mod id;
 pub mod job;
@@ -38,6 +39,7 @@ pub mod tunnel_key;
 pub mod unlock_key;
 pub mod update;
 pub mod usage;
+pub mod validate;
 pub mod view;
 pub mod volume;
 

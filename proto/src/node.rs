@@ -193,6 +193,9 @@ pub struct NodeDescription {
     /// Problems of the node's network that its agent cannot repair. Its tasks may be unreachable.
     #[serde(default)]
     pub network_problems: Vec<String>,
+    /// A directory of the agent or the Engine whose file system is full. The node gets no new tasks meanwhile.
+    #[serde(default)]
+    pub full_disk: Option<String>,
 }
 
 impl NodeDescription {
@@ -202,12 +205,19 @@ impl NodeDescription {
         if level < 2 {
             self.level = 0;
             self.network_problems.clear();
+            self.full_disk = None;
         }
         self
     }
 }
 
 impl Node {
+    /// The directory whose file system is full, if the agent reports one.
+    #[must_use]
+    pub fn full_disk(&self) -> Option<&str> {
+        self.status.description.as_ref()?.full_disk.as_deref()
+    }
+
     /// The hostname, or the id while the agent has not spoken.
     #[must_use]
     pub fn name(&self) -> Cow<'_, str> {

@@ -101,6 +101,9 @@ pub struct Stack {
     pub removed_at: Option<Timestamp>,
 }
 
+/// Begins the failure reason of a deploy that an operator abandoned with `service rollback`. The operator's name follows.
+pub const ROLLED_BACK_BY: &str = "rolled back by ";
+
 /// Revisions a stack remembers.
 pub const STACK_REVISIONS_MAX: usize = 20;
 /// Bytes of a stack with its revisions, as stored: each deployment writes all of them in one entry, beside what it changes.

@@ -147,6 +147,9 @@ pub struct Endpoint {
     pub mesh: Option<NetworkId>,
     /// Whether new connections are for it.
     pub state: EndpointState,
+    /// Names that resolve to this task alone: its hostname and its short container id.
+    #[serde(default)]
+    pub names: Vec<String>,
 }
 
 /// Whether an endpoint gets new connections.

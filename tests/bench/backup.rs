@@ -1,10 +1,11 @@
-//! Measures the backup and the restore of a large cluster, with the packaged programs on loopback.
+//! Measures the backup, the restore and a metrics scrape of a large cluster, with the packaged programs on loopback.
 //!
 //! A real manager creates an empty cluster. The core then adds nodes, services and running tasks to its backup. Swarm has no
 //! online backup to compare with, so memory is given as a ratio to the manager's own with the same state.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -30,25 +31,8 @@ const KEY: &str = "--passphrase-file passphrase";
 
 pub(crate) fn measure() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let host = Loopback(directory.path().to_owned());
-    let (to, tarball) = (host.0.to_string_lossy(), package::tarball()?);
-    must(
-        "tar",
-        &[
-            "-C",
-            &to,
-            "--strip-components=1",
-            "-xzf",
-            &tarball.to_string_lossy(),
-        ],
-    )?;
-    fs::write(host.0.join("passphrase"), "benchmark")?;
-    {
-        let _manager = host.start_manager()?;
-        host.run("shoal-manager init")?;
-        host.run(&format!("shoal cluster backup {KEY} -o empty.age"))?;
-    }
-    let tasks = enlarge(&host.0)?;
+    let host = Loopback::with_empty_backup(directory.path())?;
+    let tasks = enlarge(&host.0, NODES, REPLICAS)?;
     println!(
         "{NODES} nodes, {SERVICES} services, {tasks} tasks; {} MiB",
         fs::metadata(host.0.join("large.age"))?.len() >> 20
@@ -79,6 +63,41 @@ pub(crate) fn measure() -> Result<()> {
     Ok(())
 }
 
+/// Scrapes a manager that has 2,000 services of 5 tasks on 100 nodes. Swarm has no metrics per service to compare with.
+pub(crate) fn measure_scrape() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let host = Loopback::with_empty_backup(directory.path())?;
+    let tasks = enlarge(&host.0, 100, 5)?;
+    fs::remove_dir_all(host.0.join("data"))?;
+    let health = free_address()?;
+    let _manager = host.start_manager_with(health)?;
+    host.run(&format!("shoal-manager restore {KEY} large.age"))?;
+    host.wait("shoal service ls")?;
+    println!("{SERVICES} services, {tasks} tasks\nseconds   bytes");
+    for _ in 0..9 {
+        let url = format!("http://{health}/metrics");
+        println!(
+            "{}",
+            must(
+                "curl",
+                &[
+                    "-sf",
+                    "-o",
+                    "/dev/null",
+                    "-w",
+                    "%{time_total}  %{size_download}",
+                    &url
+                ]
+            )?
+        );
+    }
+    Ok(())
+}
+
+fn free_address() -> io::Result<SocketAddr> {
+    TcpListener::bind("127.0.0.1:0")?.local_addr()
+}
+
 /// A directory with the unpacked package and a manager's data.
 struct Loopback(PathBuf);
 
@@ -91,6 +110,29 @@ impl Drop for Daemon {
 }
 
 impl Loopback {
+    /// Unpacks the package, and writes `empty.age`.
+    fn with_empty_backup(directory: &Path) -> Result<Self> {
+        let host = Self(directory.to_owned());
+        let (to, tarball) = (host.0.to_string_lossy(), package::tarball()?);
+        must(
+            "tar",
+            &[
+                "-C",
+                &to,
+                "--strip-components=1",
+                "-xzf",
+                &tarball.to_string_lossy(),
+            ],
+        )?;
+        fs::write(host.0.join("passphrase"), "benchmark")?;
+        {
+            let _manager = host.start_manager()?;
+            host.run("shoal-manager init")?;
+            host.run(&format!("shoal cluster backup {KEY} -o empty.age"))?;
+        }
+        Ok(host)
+    }
+
     fn spawn(&self, line: &str) -> io::Result<Child> {
         let mut words = line.split(' ');
         let socket = self.0.join("manager.sock");
@@ -110,10 +152,14 @@ impl Loopback {
     }
 
     fn start_manager(&self) -> Result<Daemon> {
-        let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        self.start_manager_with(free_address()?)
+    }
+
+    fn start_manager_with(&self, health: SocketAddr) -> Result<Daemon> {
+        let port = free_address()?;
         let data = self.0.join("data");
         let line = format!(
-            "shoal-manager run --listen {port} --health 127.0.0.1:0 --data-dir {}",
+            "shoal-manager run --listen {port} --health {health} --data-dir {}",
             data.display()
         );
         let daemon = Daemon(self.spawn(&line)?);
@@ -164,7 +210,7 @@ fn peak_mib(process: &Child) -> f64 {
 }
 
 /// Writes `large.age` from `empty.age`, and returns the number of tasks in it.
-fn enlarge(directory: &Path) -> Result<usize> {
+fn enlarge(directory: &Path, nodes: usize, replicas: u64) -> Result<usize> {
     let passphrase = directory.join("passphrase");
     let keys = KeyFiles {
         passphrase: Some(&passphrase),
@@ -178,7 +224,7 @@ fn enlarge(directory: &Path) -> Result<usize> {
         &mut snapshot,
     )?;
     let mut state = State::from_snapshot(&snapshot)?;
-    fill(&mut state)?;
+    fill(&mut state, nodes, replicas)?;
     let encryption = Encryption::with_passphrase(Passphrase::from_file(&passphrase)?);
     let mut file = encryption.start(File::create(directory.join("large.age"))?)?;
     file.write_all(&manifest.to_line())?;
@@ -201,9 +247,9 @@ fn group(change: Change) -> Group {
     }
 }
 
-fn fill(state: &mut State) -> Result<()> {
+fn fill(state: &mut State, nodes: usize, replicas: u64) -> Result<()> {
     let (mut ids, now) = (IdSource::from_seed(1), state.newest_time());
-    let nodes = (0..NODES).map(|number| {
+    let nodes = (0..nodes).map(|number| {
         let description = NodeDescription {
             hostname: format!("node-{number}"),
             ..NodeDescription::default()
@@ -231,7 +277,7 @@ fn fill(state: &mut State) -> Result<()> {
             ids: &mut ids,
             now,
         };
-        let created = revise::create(&mut plan.by("benchmark"), service(number), None)?;
+        let created = revise::create(&mut plan.by("benchmark"), service(number, replicas), None)?;
         apply(state, vec![created.group]);
     }
     let mut leader = Leader::new(ids);
@@ -257,7 +303,7 @@ fn fill(state: &mut State) -> Result<()> {
     Ok(())
 }
 
-fn service(number: usize) -> ServiceSpec {
+fn service(number: usize, replicas: u64) -> ServiceSpec {
     let mut template = TaskTemplate::default();
     template.container.image = format!("registry.example/app-{number}:1");
     template.container.env = (0..10)
@@ -274,6 +320,6 @@ fn service(number: usize) -> ServiceSpec {
         settings: Default::default(),
         template,
     };
-    spec.settings.mode = Mode::Replicated { replicas: REPLICAS };
+    spec.settings.mode = Mode::Replicated { replicas };
     spec
 }

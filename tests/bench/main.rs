@@ -44,6 +44,8 @@ enum What {
     Paths(paths::Arguments),
     /// Time and memory to back up and restore a large cluster; needs no bed
     Backup,
+    /// Time to scrape the metrics of 2,000 services; needs no bed
+    Scrape,
 }
 
 fn main() -> Result<()> {
@@ -52,6 +54,7 @@ fn main() -> Result<()> {
     match &arguments.what {
         Some(What::Paths(paths)) => paths::measure(paths),
         Some(What::Backup) => backup::measure(),
+        Some(What::Scrape) => backup::measure_scrape(),
         None => measure_shapes(&arguments),
     }
 }

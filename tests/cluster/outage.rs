@@ -1,9 +1,11 @@
-//! What commands report while a node stays down.
+//! What commands report in an outage, and whether the remedies that they print work.
 
 use std::time::Duration;
 
 use shoal_tests::bed::Result;
 use shoal_tests::cluster::Cluster;
+
+use crate::deploys::assert_ends;
 
 const SOON: Duration = Duration::from_secs(120);
 
@@ -45,5 +47,189 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     );
     manager.sh("shoal service scale shop_web=1")?;
     assert_eq!(cluster.running("shop_web").len(), 1);
+    assert_ends(
+        &cluster.shoal("cluster status --check")?,
+        8,
+        &["service shop_db", "shop_data is on node h2", "node h2"],
+    );
+    assert!(!cluster.ok("cluster status")?.contains("Spare"));
+    assert_ends(&cluster.shoal("stack ls")?, 0, &["degraded"]);
+    manager.wait_sh(
+        "the event",
+        SOON,
+        "shoal events --since 1h --until 0s -f service=shop_db | grep 'is down'",
+    )?;
+
+    assert_ends(
+        &cluster.shoal("node rm h2")?,
+        1,
+        &["volume shop_data", "shoal node rm --force h2"],
+    );
+    manager.sh("shoal service update --detach --constraint-rm 'node.hostname == h2' shop_db")?;
+    let remedy = manager.sh("shoal why shop_db | sed -n '/start.* empty/,/^$/p' | grep -o '^ *shoal .*'")?;
+    manager.sh(&format!("set -e\n{remedy}"))?;
+    cluster.wait_running("shop_db", 1, SOON)?;
+    cluster.ok("volume backup --live -o /root/data.tar.gz shop_data")?;
     Ok(())
+}
+
+shoal_tests::scenarios!(
+    three,
+    three_managers,
+    [
+        a_full_disk_takes_a_node_out_of_scheduling,
+        a_manager_that_cannot_be_called_is_unreachable,
+        a_survivor_says_that_it_has_no_quorum,
+        a_stack_is_removed_while_its_node_is_dead,
+        a_node_with_a_volume_is_retired_as_advised_and_joins_again,
+    ]
+);
+
+fn three_managers() -> Result<Cluster> {
+    Cluster::new(3, 3)
+}
+
+fn wait_healthy(cluster: &Cluster) -> Result<()> {
+    cluster
+        .bed
+        .host(1)
+        .wait_sh("a healthy cluster", SOON, "shoal cluster status --check")
+        .map(drop)
+}
+
+fn a_full_disk_takes_a_node_out_of_scheduling(cluster: &Cluster) -> Result<()> {
+    let (manager, full) = (cluster.bed.host(1), cluster.bed.host(3));
+    let directory = "/var/lib/shoal/agent";
+    full.sh(&format!(
+        "systemctl stop shoal-agent && cp -a {directory} /root/agent && mount -t tmpfs -o size=4m tmpfs {directory} && \
+         cp -a /root/agent/. {directory} && systemctl start shoal-agent; cat /dev/zero >{directory}/ballast || true"
+    ))?;
+    manager.wait_sh("the full disk", SOON, "shoal node ls | grep 'h3 .*disk full'")?;
+    assert_ends(
+        &cluster.shoal("cluster status --check")?,
+        8,
+        &["node h3", "is full"],
+    );
+    cluster.ok(
+        "service create --name spread --replicas 3 --no-resolve-image --update-monitor 0s shoal/idle:1",
+    )?;
+    assert!(cluster.running("spread").iter().all(|task| task.host != 3));
+    full.sh(&format!(
+        "systemctl stop shoal-agent && umount {directory} && systemctl start shoal-agent"
+    ))?;
+    cluster.ok("service rm spread")?;
+    wait_healthy(cluster)
+}
+
+fn a_manager_that_cannot_be_called_is_unreachable(cluster: &Cluster) -> Result<()> {
+    let leader = cluster.bed.host(cluster.leader()?);
+    let blocked = cluster.bed.host(leader.number() % 3 + 1);
+    blocked.sh("nft 'add table inet block; add chain inet block in { type filter hook input priority -10; }; add rule inet block in iif != lo tcp dport 4600 drop'")?;
+    leader.wait_sh(
+        "the status",
+        SOON,
+        &format!("shoal cluster status | grep '^{} .*unreachable'", blocked.name()),
+    )?;
+    assert_ends(
+        &leader.exec("shoal cluster status --check")?,
+        8,
+        &["0 more may be lost"],
+    );
+    blocked.sh("nft delete table inet block")?;
+    wait_healthy(cluster)
+}
+
+fn a_survivor_says_that_it_has_no_quorum(cluster: &Cluster) -> Result<()> {
+    let (survivor, others) = (cluster.bed.host(1), &cluster.bed.hosts()[1..]);
+    others
+        .iter()
+        .try_for_each(|host| host.sh("systemctl kill --signal STOP shoal-manager").map(drop))?;
+    survivor.wait_sh(
+        "/healthz to fail",
+        SOON,
+        "! curl -sf http://127.0.0.1:4601/healthz",
+    )?;
+    let verdict = "no quorum: 1 of 3 managers reachable";
+    for command in ["cluster status", "service ls", "service scale web=2"] {
+        assert_ends(&cluster.shoal(command)?, 6, &[verdict, "shoal-manager recover"]);
+    }
+    assert_ends(
+        &cluster.shoal("--stale cluster status")?,
+        6,
+        &[verdict, "stale: ", "(last known)"],
+    );
+    assert_ends(&cluster.shoal("--stale node ls")?, 0, &["stale: "]);
+    survivor.sh("curl -sf http://127.0.0.1:4601/metrics | grep -x 'shoal_quorum 0'")?;
+    others
+        .iter()
+        .try_for_each(|host| host.sh("systemctl kill --signal CONT shoal-manager").map(drop))?;
+    wait_healthy(cluster)?;
+    assert_ends(
+        &cluster.shoal("events --since 1h --until 0s -f type=cluster")?,
+        0,
+        &["no quorum", "is the leader"],
+    );
+    Ok(())
+}
+
+fn a_stack_is_removed_while_its_node_is_dead(cluster: &Cluster) -> Result<()> {
+    let (manager, dead) = (cluster.bed.host(1), cluster.bed.host(3));
+    manager.put(
+        "/root/gone.yaml",
+        "services: {each: {image: 'shoal/idle:1', deploy: {mode: global, update_config: {monitor: 0s}}}}",
+    )?;
+    let deploy = "stack deploy --resolve-image never -c /root/gone.yaml gone";
+    cluster.ok(deploy)?;
+    dead.power_off()?;
+    assert_ends(&cluster.shoal("stack rm gone")?, 0, &["node h3 is down"]);
+    cluster.ok(deploy)?;
+    cluster.ok("stack rm gone")?;
+    dead.boot()?;
+    wait_healthy(cluster)?;
+    cluster.wait_running("gone_each", 0, SOON).map(drop)
+}
+
+fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster) -> Result<()> {
+    let (manager, retired) = (cluster.bed.host(1), cluster.bed.host(3));
+    cluster.ok("node demote h3")?;
+    let create = "service create --no-resolve-image --update-monitor 0s --constraint node.hostname==h3";
+    cluster.ok(&format!(
+        "{create} --name db --mount source=db,target=/data shoal/idle:1"
+    ))?;
+    cluster.ok("service update --constraint-rm node.hostname==h3 db")?;
+    cluster.ok("exec db sh -c 'echo kept >/data/file'")?;
+    cluster.ok("service scale db=0")?;
+    let refused = manager.refused("shoal node rm h3")?;
+    manager.sh(refused.split('`').nth(1).expect("the refusal names a command"))?;
+    cluster.ok("service scale db=1")?;
+    assert_eq!(cluster.ok("exec db cat /data/file")?, "kept");
+
+    cluster.ok(&format!(
+        "{create} --name slow --stop-grace-period 40s shoal/idle:1 sleep 9999"
+    ))?;
+    assert_ends(
+        &cluster.shoal("node rm --timeout 2s h3")?,
+        4,
+        &["slow.1", "shoal node rm --cancel h3"],
+    );
+    cluster.ok("node rm --cancel h3")?;
+    assert_eq!(
+        cluster.ok("node ls -f name=h3 --format '{{.Availability}}'")?,
+        "active"
+    );
+    retired.sh("docker ps --quiet --filter name=slow | xargs -r docker kill")?;
+    cluster.ok("service rm slow")?;
+    cluster.ok("node rm h3")?;
+    assert_eq!(cluster.list("node ls")?.len(), 2);
+    let join = format!(
+        "shoal-agent join {} --token {}",
+        manager.address(),
+        cluster.ok("cluster join-token worker -q")?
+    );
+    retired.wait_sh(
+        "the agent to join",
+        SOON,
+        &format!("{join} 2>&1 | grep -v already"),
+    )?;
+    cluster.wait_ready(3)
 }

@@ -12,7 +12,7 @@ use serde_json::{Map, Value, json};
 use shoal_ctl::compose::finding::Findings;
 use shoal_ctl::compose::keys::{self, Verdict};
 use shoal_ctl::compose::normal::{child_pattern, normalise};
-use shoal_ctl::compose::parse::parse;
+use shoal_ctl::compose::parse::documents;
 use shoal_ctl::compose::source::Sources;
 use shoal_ctl::compose::tree::Node;
 use shoal_ctl::compose::{self, Converted, Input, Options, Report};
@@ -266,7 +266,7 @@ fn every_honoured_key_stands_in_a_case_that_is_deployed() {
 fn as_written(text: String) -> Node {
     let (mut sources, mut findings) = (Sources::default(), Findings::default());
     let file = sources.add("compose.yaml", text);
-    let mut tree = parse(&sources, file, &mut findings).expect("the file was loaded before");
+    let mut tree = documents(&sources, file, &mut findings).swap_remove(0);
     normalise(&mut tree, &mut findings);
     tree
 }

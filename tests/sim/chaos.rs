@@ -1,5 +1,5 @@
 //! The story of one seed: a cluster is founded, everything breaks for a while, everything is mended, and then it must
-//! come to rest as it was asked to.
+//! come to rest as it was asked to. Seeds with a stack then lose hosts for good.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +38,8 @@ pub(crate) fn run(seed: u64, story: Story) -> Ran {
     world.found(NODES);
     world.after(1_000, Event::Restock);
     world.after(OPERATOR_MS.1, Event::Operator);
-    if world.chance(STACK_PERCENT) {
+    let has_stack = world.chance(STACK_PERCENT);
+    if has_stack {
         world.after(RELEASE_MS.0, Event::Release);
         world.follow_stacks();
     }
@@ -54,6 +55,9 @@ pub(crate) fn run(seed: u64, story: Story) -> Ran {
         world.tidy_up();
     }
     world.come_to_rest();
+    if has_stack {
+        world.lose_hosts_for_good();
+    }
     Ran {
         hash: world.trace.hash(),
         met: world.tally,

@@ -134,6 +134,13 @@ impl World {
         if !self.agents[agent].powered {
             return;
         }
+        self.cut_power(agent);
+        let back = self.between(1_000, 30_000);
+        self.after(back, Event::PowerOn(agent));
+    }
+
+    /// A host loses its power.
+    pub(crate) fn cut_power(&mut self, agent: usize) {
         self.tally.count(Met::PowerLost);
         self.tell(|| format!("host {agent} loses its power"));
         self.agent_stop(agent);
@@ -142,8 +149,6 @@ impl World {
         one.boot += 1;
         one.files.clear();
         one.engine.reboot();
-        let back = self.between(1_000, 30_000);
-        self.after(back, Event::PowerOn(agent));
     }
 
     /// A host has power and its agent runs.

@@ -14,6 +14,7 @@ mod listed;
 mod managers;
 mod operators;
 mod oracle;
+mod outage;
 mod queue;
 mod room;
 mod runs;

@@ -256,9 +256,11 @@ impl World {
         } else {
             let follower = &mut self.managers[manager];
             for index in follower.state.index()..self.log.last() {
-                follower
-                    .ring
-                    .push(index + 1, self.log.after(index).events.clone());
+                follower.ring.push(
+                    index + 1,
+                    Default::default(),
+                    self.log.after(index).events.clone(),
+                );
             }
             follower.state = self.log.front.clone();
         }
@@ -276,9 +278,11 @@ impl World {
         while follower.state.index() < upto {
             let index = follower.state.index() + 1;
             let Written { proposal, trail, .. } = self.log.after(index - 1);
-            follower
-                .ring
-                .push(index, follower.state.apply(index, proposal).events);
+            follower.ring.push(
+                index,
+                Default::default(),
+                follower.state.apply(index, proposal).events,
+            );
             if follower.state.trail() != *trail {
                 self.fail(&format!(
                     "manager {manager} holds another state than the others at index {index}"

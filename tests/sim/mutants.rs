@@ -15,7 +15,7 @@ pub(crate) struct Mutant {
 }
 
 /// All of them. Their places are their numbers.
-pub(crate) static MUTANTS: [Mutant; 14] = [
+pub(crate) static MUTANTS: [Mutant; 16] = [
     Mutant {
         name: "a guard is not checked",
         file: "manager/core/src/state/apply.rs",
@@ -105,5 +105,17 @@ pub(crate) static MUTANTS: [Mutant; 14] = [
         file: "agent/src/reconcile.rs",
         from: "!record.status.state.is_terminal() || record.job.is_some()",
         to: "true",
+    },
+    Mutant {
+        name: "a task on a dead node counts as running",
+        file: "manager/core/src/orchestrator/evict.rs",
+        from: "node.is_some_and(|node| !is_lost(node))",
+        to: "node.is_some()",
+    },
+    Mutant {
+        name: "a deploy waits for the global task of a dead node",
+        file: "manager/core/src/orchestrator/outcome.rs",
+        from: "(last.is_some() || lacks_node)",
+        to: "(last.is_some() || (lacks_node && false))",
     },
 ];

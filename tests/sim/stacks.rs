@@ -82,7 +82,7 @@ impl World {
         }
     }
 
-    fn order(&mut self, what: &str, make: impl FnOnce(&mut Plan<'_>) -> Result<Group, Refused>) {
+    pub(crate) fn order(&mut self, what: &str, make: impl FnOnce(&mut Plan<'_>) -> Result<Group, Refused>) {
         let (Some(state), Some(now)) = (self.leader_state().cloned(), self.cluster_now()) else {
             return;
         };

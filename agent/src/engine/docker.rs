@@ -11,6 +11,7 @@ mod image;
 mod network;
 mod observe;
 mod options;
+mod pulled;
 mod run;
 mod usage;
 mod volume;
@@ -56,6 +57,8 @@ pub struct DockerEngine {
     making_network: tokio::sync::Mutex<()>,
     /// Shared by whoever starts a container; for itself while two volumes change places.
     starting: tokio::sync::RwLock<()>,
+    /// The file that lists the images which this client pulled. Without one, nothing is pruned.
+    pull_ledger: Option<tokio::sync::Mutex<PathBuf>>,
 }
 
 impl DockerEngine {
@@ -70,6 +73,16 @@ impl DockerEngine {
             log_driver: Mutex::new(None),
             making_network: tokio::sync::Mutex::new(()),
             starting: tokio::sync::RwLock::new(()),
+            pull_ledger: None,
+        }
+    }
+
+    /// Records pulled images in `file`, so that they can be pruned.
+    #[must_use]
+    pub fn with_pull_ledger(self, file: PathBuf) -> Self {
+        Self {
+            pull_ledger: Some(tokio::sync::Mutex::new(file)),
+            ..self
         }
     }
 
@@ -264,11 +277,16 @@ impl Engine for DockerEngine {
     }
 
     async fn image_present(&self, reference: &str) -> EngineResult<bool> {
-        match self.succeeded(self.client()?.inspect_image(reference).await) {
-            Ok(()) => Ok(true),
-            Err(EngineError::Missing(_)) => Ok(false),
-            Err(error) => Err(error),
-        }
+        Ok(image::inspect(self, reference).await?.is_some())
+    }
+
+    async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>> {
+        let found = image::inspect(self, reference).await?;
+        Ok(found.map(|image| image.config.and_then(|config| config.volumes).unwrap_or_default()))
+    }
+
+    async fn prune_images(&self, keep: &[String]) -> EngineResult<()> {
+        pulled::prune(self, keep).await
     }
 
     async fn pull(
@@ -277,7 +295,13 @@ impl Engine for DockerEngine {
         credentials: Option<&Credentials>,
         progress: &(dyn Fn(String) + Send + Sync),
     ) -> EngineResult<()> {
-        image::pull(self, reference, credentials, progress).await
+        let was_present = self.image_present(reference).await?;
+        image::pull(self, reference, credentials, progress).await?;
+        if was_present {
+            Ok(())
+        } else {
+            pulled::record(self, reference).await
+        }
     }
 
     async fn resolve(&self, reference: &str, credentials: Option<&Credentials>) -> EngineResult<Resolved> {

@@ -137,6 +137,8 @@ pub struct EngineInfo {
     pub plugins: Vec<String>,
     /// Keeps containers running while it restarts.
     pub live_restore: bool,
+    /// The directory with the images, containers and volumes.
+    pub root_dir: String,
 }
 
 /// User name and password for one registry.
@@ -370,6 +372,12 @@ pub trait Engine: Send + Sync + 'static {
 
     /// Whether the image is there.
     async fn image_present(&self, reference: &str) -> EngineResult<bool>;
+
+    /// The paths that a local image declares with `VOLUME`. `None` if the node does not have the image.
+    async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>>;
+
+    /// Deletes the images that `pull` brought to this node, except those in `keep` and those that a container uses.
+    async fn prune_images(&self, keep: &[String]) -> EngineResult<()>;
 
     /// Fetches an image. `progress` hears short words about it.
     async fn pull(

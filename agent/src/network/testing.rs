@@ -108,6 +108,7 @@ pub(super) fn publish(view: &mut View, s: u8, n: u8, port: IngressPort) {
 pub(super) fn put(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: EndpointState) {
     let publishes = !served(view, s).ports.is_empty();
     let new = Endpoint {
+        names: Vec::new(),
         service: service(s),
         slot: Some(t.into()),
         node: node(k),

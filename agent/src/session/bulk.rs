@@ -154,6 +154,14 @@ async fn answer(link: Link, out: Out, request: u64, what: bulk_down::Message, in
         bulk_down::Message::LoadImage(asked) => image::load(&*link.engine, &out, request, asked, input).await,
         bulk_down::Message::LookForPaths(asked) => paths(&out, request, asked).await,
         bulk_down::Message::LookForPorts(asked) => ports(&out, request, asked).await,
+        bulk_down::Message::InspectImage(reference) => {
+            image::inspect(&*link.engine, &out, request, &reference).await
+        }
+        bulk_down::Message::PruneImages(asked) => link
+            .engine
+            .prune_images(&asked.keep)
+            .await
+            .map_err(|error| error.to_string()),
         bulk_down::Message::Cancel(_)
         | bulk_down::Message::Input(_)
         | bulk_down::Message::InputEnd(_)

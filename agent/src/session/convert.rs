@@ -215,6 +215,7 @@ pub(super) fn description(facts: &NodeFacts, machine: Option<Digest>, info: Engi
         generic: lent(facts),
         level: level::CURRENT,
         network_problems: Vec::new(),
+        full_disk: None,
     }
 }
 

@@ -26,6 +26,10 @@ const FIRST_TIMEOUT_MS: u64 = 4_000;
 const PROBLEMS_MAX: usize = 3;
 const PROBLEM_CHARS_MAX: usize = 300;
 
+/// With less than this, a disk counts as full.
+const FREE_BYTES_MIN: u64 = 8 << 20;
+const FREE_INODES_MIN: u64 = 100;
+
 /// The newest description; none before the first look.
 pub(super) type Described = watch::Receiver<Option<NodeDescription>>;
 
@@ -53,6 +57,11 @@ pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) 
             .filter(|outage| previous.contains(outage))
             .take(PROBLEMS_MAX);
         now.network_problems = lasting.map(|outage| first_line(outage)).collect();
+        let directories = [Path::new(&info.root_dir), link.folder.path()];
+        now.full_disk = directories
+            .into_iter()
+            .find(|path| is_full(path))
+            .map(|path| path.display().to_string());
         to.send_if_modified(|known| {
             let changed = known.as_ref() != Some(&now);
             *known = Some(now);
@@ -65,6 +74,15 @@ pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) 
             return;
         }
     }
+}
+
+/// Whether the file system of `path` has too little space or too few inodes to create a container.
+fn is_full(path: &Path) -> bool {
+    rustix::fs::statvfs(path).is_ok_and(|disk| {
+        // The daemons run as root, which may also use the reserved blocks. Some file systems report no inodes at all.
+        disk.f_bfree.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN
+            || (disk.f_files > 0 && disk.f_ffree < FREE_INODES_MIN)
+    })
 }
 
 fn first_line(text: &str) -> String {

@@ -183,6 +183,8 @@ async fn keep_beating(
                 if misses >= MISSES_MAX {
                     return format!("heartbeat to {}: no answer within {period:?}", beat.address);
                 }
+                // The timeout has used up the period. Waiting again would delay the search for a new leader.
+                continue;
             }
         }
         wait(period, applied_index, &mut progress).await;

@@ -61,6 +61,25 @@ async fn feed(mut input: mpsc::Receiver<Input>, to: mpsc::Sender<io::Result<byte
     }
 }
 
+/// Reports whether this node has an image, and the volumes that it declares.
+pub(super) async fn inspect(
+    engine: &dyn Engine,
+    out: &Out,
+    request: u64,
+    reference: &str,
+) -> Result<(), String> {
+    let volumes = engine
+        .image_volumes(reference)
+        .await
+        .map_err(|error| error.to_string())?;
+    let image = wire::LocalImage {
+        request,
+        present: volumes.is_some(),
+        volumes: volumes.unwrap_or_default(),
+    };
+    send(out, Up::LocalImage(image)).await
+}
+
 #[cfg(test)]
 mod tests {
     use shoal_proto::wire;

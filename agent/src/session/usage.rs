@@ -1,33 +1,112 @@
-//! What this node's tasks use, measured when a manager asks.
+//! The CPU, memory and network usage of this node's tasks, measured for `shoal top` and for `/metrics`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
+use shoal_daemon::exposition::Exposition;
+use shoal_daemon::health;
+use shoal_proto::id::ClusterId;
+use shoal_proto::usage::Usage;
 use shoal_proto::wire::{self, bulk_up::Message as Up};
+use tokio_util::sync::CancellationToken;
 
 use super::Link;
 use super::bulk::{Out, send};
-use crate::engine::ContainerState;
+use crate::engine::{ContainerState, Engine, EngineResult, Listed};
 
-/// Containers that the Engine is asked about at once.
+/// Concurrent requests to the Engine.
 const AT_ONCE_MAX: usize = 16;
-/// One that takes longer is left out of the answer.
+/// A container that takes longer is left out.
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
+/// A scrape leaves out all tasks if the Engine takes longer. Prometheus times out after 10 s by default.
+const SCRAPE_WAIT: Duration = Duration::from_secs(8);
+
+async fn measure_all(engine: &dyn Engine, cluster: ClusterId) -> EngineResult<Vec<(Listed, Usage)>> {
+    let mut running = engine.list(cluster).await?;
+    running.retain(|one| one.state == ContainerState::Running);
+    let measured = futures::stream::iter(running).map(|one| async move {
+        // A container that ends meanwhile uses nothing more.
+        let usage = tokio::time::timeout(ANSWER_WAIT, engine.usage(&one.id)).await;
+        Some((one, usage.ok()?.ok()?))
+    });
+    let measured: Vec<_> = measured.buffer_unordered(AT_ONCE_MAX).collect().await;
+    Ok(measured.into_iter().flatten().collect())
+}
 
 pub(super) async fn measure(link: &Link, out: &Out, request: u64) -> Result<(), String> {
-    let listed = link.engine.list(link.facts.cluster).await;
-    let mut running = listed.map_err(|error| error.to_string())?;
-    running.retain(|one| one.state == ContainerState::Running);
-    let measured = futures::stream::iter(running).map(async |one| {
-        // A container that ends meanwhile uses nothing more.
-        let usage = tokio::time::timeout(ANSWER_WAIT, link.engine.usage(&one.id)).await;
-        let usage = usage.ok()?.ok()?;
-        Some(wire::TaskUsage::of(one.task, usage))
-    });
+    let measured = measure_all(&*link.engine, link.facts.cluster)
+        .await
+        .map_err(|error| error.to_string())?;
     let tasks = measured
-        .buffer_unordered(AT_ONCE_MAX)
-        .filter_map(async |one| one)
-        .collect()
-        .await;
+        .into_iter()
+        .map(|(one, usage)| wire::TaskUsage::of(one.task, usage))
+        .collect();
     send(out, Up::Usage(wire::NodeUsage { request, tasks })).await
+}
+
+/// Adds the usage of this node's tasks to `/metrics`, until `stop`.
+pub fn export(link: &Link, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
+    let (engine, cluster) = (Arc::clone(&link.engine), link.facts.cluster);
+    let collect = move || {
+        tokio::time::timeout(SCRAPE_WAIT, metrics(Arc::clone(&engine), cluster))
+            .map(Result::unwrap_or_default)
+            .boxed()
+    };
+    health::collect_until(collect, stop.cancelled_owned())
+}
+
+async fn metrics(engine: Arc<dyn Engine>, cluster: ClusterId) -> String {
+    type Family = (&'static str, &'static str, fn(&Usage) -> f64);
+    const FAMILIES: [Family; 5] = [
+        (
+            "shoal_task_cpu_seconds_total",
+            "CPU time that a task has used.",
+            |usage| usage.cpu_ns as f64 / 1e9,
+        ),
+        (
+            "shoal_task_memory_bytes",
+            "Memory that a task uses, without reclaimable cache.",
+            |usage| usage.memory_bytes as f64,
+        ),
+        (
+            "shoal_task_memory_limit_bytes",
+            "The memory limit of a task, or the node's memory.",
+            |usage| usage.memory_limit_bytes as f64,
+        ),
+        (
+            "shoal_task_network_receive_bytes_total",
+            "Bytes that a task has received.",
+            |usage| usage.received_bytes as f64,
+        ),
+        (
+            "shoal_task_network_transmit_bytes_total",
+            "Bytes that a task has sent.",
+            |usage| usage.sent_bytes as f64,
+        ),
+    ];
+    let mut tasks = Vec::new();
+    for (listed, usage) in measure_all(&*engine, cluster).await.unwrap_or_default() {
+        tasks.extend(
+            engine
+                .inspect(&listed.id)
+                .await
+                .ok()
+                .flatten()
+                .map(|container| (container.name, usage)),
+        );
+    }
+    let mut page = Exposition::default();
+    for (family, help, value) in FAMILIES {
+        page.family(family, help);
+        for (name, usage) in &tasks {
+            // A container is named SERVICE.SLOT.TASK.
+            let labels: Vec<_> = ["service", "slot", "task_id"]
+                .into_iter()
+                .zip(name.trim_start_matches('/').splitn(3, '.'))
+                .collect();
+            page.sample(&labels, value(usage));
+        }
+    }
+    page.into_text()
 }

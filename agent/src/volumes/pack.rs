@@ -2,7 +2,7 @@
 //! volume lie in the archive's first member, as its comment.
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 
 use bytes::Bytes;
 use flate2::write::GzEncoder;
@@ -27,6 +27,19 @@ pub(super) fn labels(first: &[u8]) -> BTreeMap<String, String> {
     comment
         .and_then(|text| serde_json::from_slice(text).ok())
         .unwrap_or_default()
+}
+
+/// Whether the archive's first entry is the folder `data`, as it is in the backup of an empty volume.
+pub(super) fn begins_with_data_folder(first: &[u8]) -> bool {
+    // The first block may be an extended header, which names the entry in the block after it.
+    let mut start = Vec::new();
+    flate2::bufread::GzDecoder::new(first)
+        .take(1_536)
+        .read_to_end(&mut start)
+        .ok();
+    start
+        .chunks(512)
+        .any(|block| block.starts_with(b"data/\0") || block.starts_with(b"./data/\0"))
 }
 
 impl Pack {

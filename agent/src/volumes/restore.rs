@@ -50,10 +50,18 @@ pub async fn restore(
         labels: pack::labels(&first),
         ..VolumePlan::default()
     };
-    let done = match fill(engine, cluster, &staged.name, (first, incoming)).await {
-        Ok(()) => take_place(engine, cluster, (&plan, replace), &staged.name).await,
-        Err(error) => Err(error),
+    let has_data_folder = pack::begins_with_data_folder(&first);
+    let done = async {
+        fill(engine, cluster, &staged.name, (first, incoming)).await?;
+        if !has_data_folder && engine.volume_is_empty(&staged.name).await? {
+            let message = format!(
+                "the archive has no files under data/, so it is not a volume backup; {name} is unchanged"
+            );
+            return Err(EngineError::Refused(message).into());
+        }
+        take_place(engine, cluster, (&plan, replace), &staged.name).await
     };
+    let done = done.await;
     // Whatever it holds now is not wanted: half of a backup, or what was there before.
     let removed = engine.remove_volume(&staged.name).await;
     if let Err(error) = removed {

@@ -96,6 +96,7 @@ pub(crate) fn published(on: NetworkId, at: Ipv4Addr, ports: &[(u16, Option<Ipv4A
 /// A task with one address.
 pub(crate) fn end(of: ServiceId, on: NetworkId, at: Ipv4Addr, node: NodeId) -> Endpoint {
     Endpoint {
+        names: Vec::new(),
         service: of,
         slot: None,
         node,

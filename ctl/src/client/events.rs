@@ -1,11 +1,13 @@
 //! What changed in the cluster, one thing after the other, with how each was before.
 
+use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::config::Config;
 use shoal_proto::network::Network;
 use shoal_proto::node::Node;
 use shoal_proto::secret::Secret;
 use shoal_proto::service::Service;
 use shoal_proto::stack::Stack;
+use shoal_proto::time::Timestamp;
 use shoal_proto::volume::Volume;
 use shoal_proto::wire::{self, watch_event::What};
 use tonic::Streaming;
@@ -36,7 +38,7 @@ pub enum Thing {
     /// A stack.
     Stack(Box<Stack>),
     /// The cluster's rules.
-    Rules,
+    Rules(Box<ClusterSpec>),
 }
 
 /// What comes of watching.
@@ -49,6 +51,19 @@ pub enum News {
         /// As it is; none for what is gone.
         after: Option<Thing>,
     },
+    /// The manager observed an election or a change of health.
+    Notice {
+        /// `cluster` or `service`.
+        kind: String,
+        /// The object's name.
+        name: String,
+        /// One word, for filters.
+        event: String,
+        /// The event in words.
+        message: String,
+    },
+    /// Events up to this time are no longer kept. Comes first in a watch from the oldest event.
+    Discarded(Timestamp),
     /// What happened before this is not kept any more.
     Missed,
     /// Nothing more happened up to now.
@@ -84,19 +99,21 @@ impl Cluster {
             service_ids: Vec::new(),
             before: true,
             oldest: from == Begin::Oldest,
+            notices: true,
         };
-        self.call(request, async |c, r| c.watch(r).await)
+        // A manager that ignores `notices` still sends every other event.
+        self.call_with_retries(request, async |c, r| c.watch(r).await)
             .await
             .map(Events)
     }
 }
 
 impl Events {
-    /// What comes next, with its Raft index; none when the manager is gone: watch again after the last index.
+    /// What comes next, with its Raft index and time; none when the manager is gone: watch again after the last index.
     ///
     /// # Errors
     /// When the answer is not understood.
-    pub async fn next(&mut self) -> anyhow::Result<Option<(u64, News)>> {
+    pub async fn next(&mut self) -> anyhow::Result<Option<(u64, Option<Timestamp>, News)>> {
         let Ok(Some(event)) = self.0.message().await else {
             return Ok(None);
         };
@@ -104,7 +121,29 @@ impl Events {
             Some(before) => before.what.map(thing).transpose()?.flatten(),
             None => None,
         };
+        let at = (event.at_ms > 0).then(|| Timestamp::from_ms(event.at_ms));
+        if let Some(wire::Notice {
+            kind,
+            name,
+            event: word,
+            message,
+        }) = event.notice
+        {
+            return Ok(Some((
+                event.index,
+                at,
+                News::Notice {
+                    kind,
+                    name,
+                    event: word,
+                    message,
+                },
+            )));
+        }
         let news = match event.what {
+            _ if event.discarded_until_ms > 0 => {
+                News::Discarded(Timestamp::from_ms(event.discarded_until_ms))
+            }
             Some(What::Current(_)) | None => News::Current,
             Some(What::Resync(_)) => News::Missed,
             Some(what) => News::Changed {
@@ -112,7 +151,7 @@ impl Events {
                 after: thing(what)?,
             },
         };
-        Ok(Some((event.index, news)))
+        Ok(Some((event.index, at, news)))
     }
 }
 
@@ -130,7 +169,7 @@ fn thing(what: What) -> anyhow::Result<Option<Thing>> {
         }
         What::Volume(volume) => Thing::Volume(Box::new(read(volume)?)),
         What::Stack(stack) => Thing::Stack(Box::new(read(stack)?)),
-        What::Cluster(_) => Thing::Rules,
+        What::Cluster(spec) => Thing::Rules(Box::new(read(spec)?)),
         What::Revision(_) | What::Deleted(_) | What::Resync(_) | What::Current(_) => return Ok(None),
     }))
 }

@@ -15,6 +15,7 @@ mod image;
 mod keys;
 mod names;
 mod node;
+mod patience;
 mod race;
 mod rows;
 mod service;
@@ -26,10 +27,9 @@ pub(crate) mod volume;
 mod watch;
 pub(crate) mod why;
 
-use std::time::Duration;
-
 pub use connect::{LOCAL_SOCKET, Target};
 pub use events::{Begin, Events, News, Thing};
+pub use image::LocalImage;
 pub use keys::{CaStatus, LockChange};
 pub use names::{Name, Named};
 pub use node::{NodeUpdate, TokenKind};
@@ -42,7 +42,6 @@ use shoal_proto::level;
 use shoal_proto::wire::{self, control_client::ControlClient};
 pub use stack::{DeployOrder, Extent, Presence};
 pub use stack_rows::{ImagePulled, SpecNames, StackChange, StackDeployed, StackRevisionDetail};
-use tokio::time::{Instant, sleep};
 use tonic::metadata::MetadataMap;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
@@ -50,11 +49,6 @@ use tonic::{Code, Status};
 pub use watch::Changes;
 
 use crate::exit::{Ends, Exit};
-
-/// How long a call is asked again while no manager leads: longer than any election.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// Pause before asking again.
-const PAUSE: Duration = Duration::from_millis(200);
 
 /// In the metadata of a stale answer: for how long its manager has known of no leader or had no room, milliseconds.
 const AGE: &str = "shoal-age-ms";
@@ -89,6 +83,10 @@ pub struct Cluster {
     control: Control,
     freshness: Freshness,
     paused: bool,
+    /// Whether a call has succeeded.
+    has_responded: bool,
+    /// Whether slow calls go unreported.
+    is_quiet: bool,
 }
 
 type Control = ControlClient<InterceptedService<Channel, Announce>>;
@@ -136,6 +134,8 @@ impl Cluster {
             channel: reached.channel,
             freshness,
             paused: false,
+            has_responded: false,
+            is_quiet: false,
         })
     }
 
@@ -143,6 +143,11 @@ impl Cluster {
     #[must_use]
     pub const fn is_paused(&self) -> bool {
         self.paused
+    }
+
+    /// Stops reporting slow calls on standard error.
+    pub const fn be_quiet(&mut self) {
+        self.is_quiet = true;
     }
 
     /// Calls a method, unless the request has a field that the cluster's managers might ignore.
@@ -162,41 +167,6 @@ impl Cluster {
             }
         }
         self.call_with_retries(request, method).await
-    }
-
-    /// Calls a method, again through another manager while nobody leads.
-    async fn call_with_retries<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
-    where
-        Q: Clone,
-        F: AsyncFn(&mut Control, Q) -> Result<tonic::Response<A>, Status>,
-    {
-        if self.freshness == Freshness::Glimpse {
-            let answer = method(&mut self.control, request).await;
-            return answer
-                .map(tonic::Response::into_inner)
-                .map_err(|status| explain(&status));
-        }
-        let deadline = Instant::now() + PATIENCE;
-        loop {
-            let status = match method(&mut self.control, request.clone()).await {
-                Ok(answer) => {
-                    self.hear_of_managers(answer.metadata());
-                    self.paused = answer.metadata().contains_key(wire::PAUSED_METADATA);
-                    tell_age(answer.metadata());
-                    return Ok(answer.into_inner());
-                }
-                Err(status) => status,
-            };
-            if !may_ask_again(&status) || Instant::now() >= deadline {
-                return Err(explain(&status));
-            }
-            sleep(PAUSE).await;
-            if let Ok(reached) = self.target.connect(self.address.as_deref()).await {
-                self.control = client(reached.channel.clone());
-                self.channel = reached.channel;
-                self.address = reached.address;
-            }
-        }
     }
 
     /// For calls with a stream, which are made once: nothing is repeated that may have begun to do something. Whoever answers
@@ -228,16 +198,6 @@ impl Cluster {
             self.target.keep_managers(told, self.address.as_deref());
             self.managers = told.to_owned();
         }
-    }
-}
-
-/// Only a stale answer has an age; none is worth telling while its manager hears a leader.
-fn tell_age(metadata: &MetadataMap) {
-    let age = metadata.get(AGE).and_then(|age| age.to_str().ok());
-    let age_ms: u64 = age.and_then(|age| age.parse().ok()).unwrap_or_default();
-    if age_ms > 0 {
-        let age_s = age_ms as f64 / 1e3;
-        anstream::eprintln!("stale: the manager that answers may have missed the last {age_s:.1} s");
     }
 }
 

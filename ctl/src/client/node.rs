@@ -70,7 +70,18 @@ impl Cluster {
             ca: super::keys::ca_status(answer.ca),
             level: answer.level,
             paused: answer.paused.map(super::rows::paused_restore),
+            health: answer.health.map(Into::into),
+            problems: answer.problems.into_iter().map(Into::into).collect(),
+            quorum_lost: answer.quorum_lost,
         })
+    }
+
+    /// The cluster's settings.
+    ///
+    /// # Errors
+    /// When no manager answers.
+    pub async fn spec(&mut self) -> anyhow::Result<ClusterSpec> {
+        read_some(self.brief_status().await?.spec, "cluster spec")
     }
 
     /// Changes the rules, seen at `version` of the cluster object.
@@ -170,13 +181,17 @@ impl Cluster {
     ///
     /// # Errors
     /// When the cluster refuses.
-    pub async fn remove_node(&mut self, node: &str, force: bool) -> anyhow::Result<Created> {
+    pub async fn remove_node(&mut self, node: &str, force: bool, detach: bool) -> anyhow::Result<Created> {
         let request = wire::RemoveNodeRequest {
             request_id: request_id(),
             r#ref: node.to_owned(),
             force,
+            detach,
         };
-        let done = self.call(request, async |c, r| c.remove_node(r).await).await?;
+        // A manager that ignores `detach` only responds later.
+        let done = self
+            .call_with_retries(request, async |c, r| c.remove_node(r).await)
+            .await?;
         Ok(created(node.to_owned(), done.index, done.warnings))
     }
 }

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::content::{Content, ContentVersion};
+use shoal_proto::health::{Health, Problem, ServiceHealth};
 use shoal_proto::network::Network;
 use shoal_proto::node::Node;
 use shoal_proto::object::Meta;
 use shoal_proto::prefix::Prefix;
+use shoal_proto::resources::Resources;
 use shoal_proto::service::{HostPort, Platform, Revision, Service, SlotKey};
 use shoal_proto::stack::Stack;
 use shoal_proto::task::Task;
@@ -51,6 +53,12 @@ pub struct ClusterStatus {
     pub level: u64,
     /// Set while scheduling is paused after a restore.
     pub paused: Option<PausedRestore>,
+    /// `None` if the manager is too old to report it.
+    pub health: Option<Health>,
+    /// The objects that need attention, most severe first.
+    pub problems: Vec<Problem>,
+    /// Set in a stale status if the manager cannot reach a quorum.
+    pub quorum_lost: bool,
 }
 
 /// A restore after which scheduling has not been resumed.
@@ -91,6 +99,8 @@ pub struct ManagerRow {
     pub reachable: bool,
     /// Votes.
     pub voter: bool,
+    /// Its disk is full, so it does not count towards the quorum.
+    pub disk_full: bool,
     /// Its release, or `unknown`.
     pub version: String,
 }
@@ -106,6 +116,12 @@ pub struct NodeRow {
     pub is_self: bool,
     /// Tasks that run on it.
     pub tasks_running: u64,
+    /// Its health.
+    pub health: Health,
+    /// The CPU and memory that no task has reserved. `None` if the manager is too old to report it.
+    pub unreserved: Option<Resources>,
+    /// Milliseconds since its last heartbeat, if the manager has received one.
+    pub silent_ms: Option<u64>,
 }
 
 /// A row of `service ls`.
@@ -129,6 +145,8 @@ pub struct ServiceRow {
     pub stack: String,
     /// Its virtual IPv6 addresses, by the id of each network that has them.
     pub ipv6_addresses: BTreeMap<String, String>,
+    /// Its health.
+    pub status: ServiceHealth,
 }
 
 /// A service with the templates behind it.
@@ -187,6 +205,8 @@ pub struct StackRow {
     pub stack: Stack,
     /// How many services.
     pub services: u64,
+    /// The health of its worst service.
+    pub health: Health,
 }
 
 /// Secrets and configs are alike but for who may read them.
@@ -335,6 +355,7 @@ pub(super) fn manager_row(row: wire::ManagerStatus) -> ManagerRow {
         leader: row.leader,
         reachable: row.reachable,
         voter: row.voter,
+        disk_full: row.disk_full,
         // A leader of 0.1.0 reports no versions, not even its own.
         version: match row.version {
             version if !version.is_empty() => version,
@@ -350,6 +371,9 @@ pub(super) fn node_row(row: wire::NodeRow) -> anyhow::Result<NodeRow> {
         manager: row.manager.filter(|m| !m.node_id.is_empty()).map(manager_row),
         is_self: row.self_,
         tasks_running: row.tasks_running,
+        health: row.health.unwrap_or_default().into(),
+        unreserved: row.unreserved.map(read).transpose()?,
+        silent_ms: row.silent_ms,
     })
 }
 
@@ -365,6 +389,7 @@ pub(super) fn service_row(row: wire::ServiceRow) -> anyhow::Result<ServiceRow> {
         image: row.image,
         stack: row.stack_name,
         ipv6_addresses: row.ipv6_addresses,
+        status: row.status.unwrap_or_default().into(),
     })
 }
 

@@ -177,6 +177,7 @@ impl Cluster {
             Ok(StackRow {
                 stack: read_some(r.stack, "stack")?,
                 services: r.services,
+                health: r.health.unwrap_or_default().into(),
             })
         };
         answer.stacks.into_iter().map(row).collect()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use shoal_proto::object::Cause;
 use shoal_proto::service::ServiceSpec;
-use shoal_proto::stack::StackRevision;
+use shoal_proto::stack::{Stack, StackRevision};
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
@@ -25,6 +25,21 @@ pub struct StackDeployed {
     pub warnings: Vec<String>,
     /// Of a plan: what ids in its specs stand for.
     pub names: SpecNames,
+}
+
+impl StackDeployed {
+    /// A deploy that is known only by the revision that it made.
+    #[must_use]
+    pub fn of_revision(stack: &Stack, revision: u64) -> Self {
+        Self {
+            id: stack.id.to_string(),
+            revision,
+            index: 0,
+            changes: Vec::new(),
+            warnings: Vec::new(),
+            names: SpecNames::default(),
+        }
+    }
 }
 
 /// What happened to one thing.

@@ -52,6 +52,7 @@ impl Changes {
             service_ids: self.services.clone(),
             before: false,
             oldest: false,
+            notices: false,
         };
         cluster.call(request, async |c, r| c.watch(r).await).await.ok()
     }

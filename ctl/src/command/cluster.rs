@@ -4,22 +4,23 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
 
-use super::{ShownArgs, cluster_backup, cluster_keys, cluster_spare, cluster_update, version};
-use crate::client::{ClusterStatus, PausedRestore, TokenKind};
+use super::timed::Timed;
+use super::{ShownArgs, cluster_backup, cluster_keys, cluster_status, cluster_update, version};
+use crate::client::TokenKind;
 use crate::confirm::ConfirmArgs;
 use crate::exit::{Ends, Exit};
-use crate::render::inspect;
-use crate::render::output::{Format, say};
-use crate::render::table::Table;
+use crate::render::output::say;
 use crate::session::Session;
 use crate::values::{duration_ms, show_duration};
 
 /// Commands about the cluster.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Show managers, nodes, and what needs a look
-    #[command(after_help = "Examples:\n  shoal cluster status --format json\n  shoal cluster status --stale")]
-    Status(StatusArgs),
+    /// Show whether anything is broken, and the state of managers and nodes
+    #[command(
+        after_help = "Examples:\n  shoal cluster status --check\n  shoal cluster status --format json\n  shoal cluster status --stale"
+    )]
+    Status(cluster_status::StatusArgs),
     /// Show the cluster's rules
     Inspect(ShownArgs),
     /// Change rules that hold for the whole cluster
@@ -48,7 +49,7 @@ pub enum Command {
     Upgrade(version::UpgradeArgs),
     /// Write an encrypted backup of the cluster's state
     #[command(after_help = cluster_backup::HELP)]
-    Backup(cluster_backup::BackupArgs),
+    Backup(Timed<cluster_backup::BackupArgs>),
     /// Verify a backup, and print its time, index, version and contents; needs no cluster
     #[command(
         after_help = "Example:\n  shoal cluster inspect-backup --passphrase-file passphrase.txt cluster.age"
@@ -66,19 +67,6 @@ pub enum Command {
     /// After a recovery or a restore: remove the containers that only the lost managers knew of
     #[command(after_help = "Examples:\n  shoal cluster purge --force")]
     Purge(ConfirmArgs),
-}
-
-/// Arguments of `cluster status`.
-#[derive(Debug, Args)]
-pub struct StatusArgs {
-    /// table or json
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "table",
-        hide_possible_values = true
-    )]
-    format: Format,
 }
 
 /// Arguments of `cluster join-token`.
@@ -114,97 +102,19 @@ pub enum TokenRole {
 impl Command {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
-            Self::Status(args) => status(session, args).await,
+            Self::Status(args) => cluster_status::run(session, args).await,
             Self::Inspect(shown) => inspect(session, &shown).await,
             Self::Update(args) => cluster_update::run(session, *args).await,
             Self::JoinToken(args) => join_token(session, args).await,
             Self::Ca(args) => cluster_keys::ca(session, args).await,
             Self::UnlockKey(args) => cluster_keys::unlock_key(session, args).await,
             Self::Upgrade(args) => version::upgrade(session, &args).await,
-            Self::Backup(args) => cluster_backup::backup(session, args).await,
+            Self::Backup(timed) => timed.run(|args| cluster_backup::backup(session, args)).await,
             Self::InspectBackup(args) => cluster_backup::inspect(&args),
             Self::Resume { force } => resume(session, force).await,
             Self::Purge(confirm) => purge(session, confirm).await,
         }
     }
-}
-
-async fn status(session: &Session, args: StatusArgs) -> anyhow::Result<Exit> {
-    let status = session.cluster().await?.status().await?;
-    if args.format == Format::Json {
-        say(&format!("{}\n", as_data(&status)));
-        return Ok(Exit::Done);
-    }
-    let mut out = format!("Cluster:   {}\n", status.id);
-    out.push_str(&format!(
-        "Nodes:     {} ready of {}\n",
-        status.nodes.0, status.nodes.1
-    ));
-    out.push_str(&format!(
-        "Services:  {}, {} tasks running\n",
-        status.services, status.tasks_running
-    ));
-    out.push_str(&format!(
-        "Managers:  {}; {} more may be lost\n",
-        status.managers.len(),
-        status.managers_may_be_lost
-    ));
-    if let Some(spare) = &status.spare {
-        out.push_str(&format!("Spare:     {}\n", cluster_spare::line(spare)));
-    }
-    if status.autolock {
-        out.push_str("Autolock:  managers need the unlock key to start\n");
-    }
-    if let Some(words) = &status.ca.rotation {
-        out.push_str(&format!("Root:      being rotated, {words}\n"));
-    }
-    out.push_str(&format!("Level:     {}\n", status.level));
-    let mut table = Table::new(&["MANAGER", "ADDRESS", "STATUS", "VERSION"]);
-    for manager in &status.managers {
-        let state = match (manager.leader, manager.reachable, manager.voter) {
-            (true, _, _) => "leader",
-            (false, false, _) => "unreachable",
-            (false, true, true) => "reachable",
-            (false, true, false) => "learner",
-        };
-        table.row(vec![
-            manager.hostname.clone(),
-            manager.addr.clone(),
-            state.to_owned(),
-            manager.version.clone(),
-        ]);
-    }
-    say(&format!("{out}\n{}", table.render()));
-    say(&status.paused.as_ref().map(pause_report).unwrap_or_default());
-    super::warn(&status.warnings);
-    Ok(Exit::Done)
-}
-
-fn pause_report(paused: &PausedRestore) -> String {
-    let heading = format!(
-        "\nScheduling is paused after the restore of a backup from {}. `shoal cluster resume` starts it.\n",
-        inspect::time(paused.backup_at)
-    );
-    if paused.differences.is_empty() {
-        return heading;
-    }
-    let mut table = Table::new(&["NODE", "DIFFERENCE FROM THE BACKUP"]);
-    for (node, description) in &paused.differences {
-        table.row(vec![node.clone(), description.clone()]);
-    }
-    format!("{heading}\n{}", table.render())
-}
-
-fn pause_data(paused: &PausedRestore) -> serde_json::Value {
-    let differences = paused
-        .differences
-        .iter()
-        .map(|(node, text)| json!({"Node": node, "Description": text}));
-    json!({
-        "BackupAt": inspect::time(paused.backup_at),
-        "RestoredAt": inspect::time(paused.restored_at),
-        "Differences": differences.collect::<Vec<_>>(),
-    })
 }
 
 async fn resume(session: &Session, force: bool) -> anyhow::Result<Exit> {
@@ -217,27 +127,6 @@ async fn resume(session: &Session, force: bool) -> anyhow::Result<Exit> {
     say("Scheduling is resumed.\n");
     super::warn(&cluster.status().await?.warnings);
     Ok(Exit::Done)
-}
-
-fn as_data(status: &ClusterStatus) -> serde_json::Value {
-    let manager = |m: &crate::client::ManagerRow| json!({"NodeID": m.node, "Hostname": m.hostname, "Addr": m.addr, "Leader": m.leader, "Reachable": m.reachable, "Voter": m.voter, "Version": m.version});
-    json!({
-        "ID": status.id,
-        "Index": status.index,
-        "AgeMs": status.age_ms,
-        "NodesReady": status.nodes.0,
-        "Nodes": status.nodes.1,
-        "Services": status.services,
-        "TasksRunning": status.tasks_running,
-        "ManagersMayBeLost": status.managers_may_be_lost,
-        "Managers": status.managers.iter().map(manager).collect::<Vec<_>>(),
-        "Level": status.level,
-        "Paused": status.paused.as_ref().map(pause_data),
-        "Autolock": status.autolock,
-        "RootRotation": status.ca.rotation,
-        "Warnings": status.warnings,
-        "Spare": status.spare.as_ref().map(cluster_spare::data),
-    })
 }
 
 async fn inspect(session: &Session, shown: &ShownArgs) -> anyhow::Result<Exit> {

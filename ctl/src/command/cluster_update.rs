@@ -59,6 +59,12 @@ pub struct UpdateArgs {
     /// Whether a manager that starts waits for the unlock key, without which its disk tells nothing
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
+    /// When a deploy asks the registry for the digest behind a tag, unless it has --resolve-image
+    #[arg(long, value_name = "WHEN")]
+    resolve_images: Option<ResolveImages>,
+    /// Whether nodes delete the images that Shoal pulled and that no kept revision names
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    prune_images: Option<bool>,
     /// Log driver of tasks that name none; engine-default uses the default of each node's Engine
     #[arg(long, value_name = "NAME")]
     log_driver: Option<String>,
@@ -77,6 +83,14 @@ enum Permission {
     Allow,
     /// They are refused when they are made or changed
     Refuse,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum ResolveImages {
+    /// At every deploy
+    Always,
+    /// When the image in the file differs from the running one
+    Changed,
 }
 
 impl From<Permission> for Privileged {
@@ -146,6 +160,11 @@ fn apply(spec: &mut ClusterSpec, args: UpdateArgs) -> anyhow::Result<bool> {
         set(&mut spec.address_pool_prefix, args.address_pool_prefix),
         set(&mut spec.overlay_subnet, args.overlay_subnet),
         set(&mut spec.log_driver, driver),
+        set(
+            &mut spec.always_resolve_images,
+            args.resolve_images.map(|when| when == ResolveImages::Always),
+        ),
+        set(&mut spec.prune_images, args.prune_images),
     ];
     Ok(given.contains(&true))
 }
@@ -167,6 +186,15 @@ pub(super) fn lines(spec: &ClusterSpec) -> String {
         Privileged::Allow => "allowed",
         Privileged::Refuse => "refused when services are made or changed",
     };
+    let images = format!(
+        "tags are resolved {}; unused images are {}",
+        if spec.always_resolve_images {
+            "at every deploy"
+        } else {
+            "when the file changes them"
+        },
+        if spec.prune_images { "deleted" } else { "kept" }
+    );
     let pools: Vec<String> = spec.address_pools.iter().map(ToString::to_string).collect();
     let rows = [
         (
@@ -205,6 +233,7 @@ pub(super) fn lines(spec: &ClusterSpec) -> String {
         ),
         ("Overlay:", spec.overlay_subnet.to_string()),
         ("Logs:", log),
+        ("Images:", images),
     ];
     rows.iter()
         .map(|(name, value)| format!("{name:<17}{value}\n"))
@@ -231,6 +260,8 @@ pub(super) fn as_data(spec: &ClusterSpec) -> Value {
             Privileged::Allow => "allow",
             Privileged::Refuse => "refuse",
         },
+        "ResolveImages": if spec.always_resolve_images { "always" } else { "changed" },
+        "PruneImages": spec.prune_images,
         "SubnetSize": spec.address_pool_prefix,
         "OverlaySubnet": spec.overlay_subnet.to_string(),
         "CAConfig": { "NodeCertExpiry": spec.certificate_lifetime_ms * NS },
@@ -262,7 +293,9 @@ mod tests {
         let before = ClusterSpec::default();
         assert_eq!(applied("update").unwrap(), (before.clone(), false));
         type Change = fn(&mut ClusterSpec);
-        let cases: [(&str, Change); 14] = [
+        let cases: [(&str, Change); 16] = [
+            ("--resolve-images always", |s| s.always_resolve_images = true),
+            ("--prune-images", |s| s.prune_images = true),
             ("--dispatcher-heartbeat 1s", |s| s.heartbeat_period_ms = 1_000),
             ("--heartbeat-misses 5", |s| s.heartbeat_misses = 5),
             ("--engine-grace 1m", |s| s.engine_grace_ms = 60_000),

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anstyle::AnsiColor;
 use clap::Args;
-use jiff::tz::TimeZone;
 use serde_json::json;
 use shoal_proto::time::Timestamp;
 
@@ -14,8 +13,10 @@ use super::warn;
 use crate::client::{Begin, Cluster, News, Thing};
 use crate::clock;
 use crate::exit::{Ends, Exit};
+use crate::render::escape;
 use crate::render::format::{ListFormat, ReadsListFormat};
 use crate::render::output::{Heard, say};
+use crate::render::table::local_time;
 use crate::session::Session;
 use crate::story::{self, Told};
 use shoal_proto::nearest::hint;
@@ -61,9 +62,8 @@ struct Reader {
     nodes: BTreeMap<String, String>,
     /// Names of services by id, as they were heard: a task of one that is gone comes without.
     services: BTreeMap<String, String>,
-    /// What is removed leaves no time: it happened after this.
+    /// The time of the last event. It stands in for a time that the manager does not report.
     last_at: Timestamp,
-    told_any: bool,
     /// The cluster's index when this began.
     newest: u64,
 }
@@ -90,7 +90,6 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<E
             .collect(),
         services: BTreeMap::new(),
         last_at: now,
-        told_any: false,
         newest: cluster.newest_index().await?,
     };
     let from = match (args.after, args.since) {
@@ -110,7 +109,7 @@ async fn follow(cluster: &mut Cluster, mut from: Begin, reader: &mut Reader) -> 
         let mut events = cluster.events(from).await?;
         // What is not whole when the manager goes away is read again from another one.
         let mut open = AtOnce::default();
-        while let Some((index, news)) = events.next().await? {
+        while let Some((index, at, news)) = events.next().await? {
             if let Some(whole) = open.whole_before(index, &news) {
                 from = Begin::After(whole.index);
                 if reader.tell_all(whole)? == Next::Enough {
@@ -119,9 +118,26 @@ async fn follow(cluster: &mut Cluster, mut from: Begin, reader: &mut Reader) -> 
             }
             match news {
                 News::Changed { before, after } => {
-                    open.index = index;
+                    (open.index, open.at) = (index, at);
                     open.changes.push((before, after));
                 }
+                News::Notice {
+                    kind,
+                    name,
+                    event,
+                    message,
+                } => {
+                    let kind = if kind == "service" { "service" } else { "cluster" };
+                    if reader.tell(index, vec![story::told((kind, &name), at, &event, message)])?
+                        == Next::Enough
+                    {
+                        return Ok(Exit::Done);
+                    }
+                }
+                News::Discarded(until) if reader.since.is_some_and(|since| since <= until) => {
+                    warn(&[format!("events up to {} are no longer kept", clock_time(until))]);
+                }
+                News::Discarded(_) => {}
                 News::Missed => {
                     reader.missed(index);
                     // All that is kept is newer than what was asked for.
@@ -144,6 +160,7 @@ async fn follow(cluster: &mut Cluster, mut from: Begin, reader: &mut Reader) -> 
 #[derive(Debug, Default)]
 struct AtOnce {
     index: u64,
+    at: Option<Timestamp>,
     /// Each thing as it was, and as it is.
     changes: Vec<(Option<Thing>, Option<Thing>)>,
 }
@@ -189,6 +206,7 @@ impl Reader {
 
     fn tell_all(&mut self, at_once: AtOnce) -> anyhow::Result<Next> {
         for (before, mut after) in at_once.changes {
+            self.last_at = at_once.at.unwrap_or(self.last_at);
             self.learn(before.iter().chain(&after));
             self.name(after.as_mut());
             let story = story::tell(before.as_ref(), after.as_ref());
@@ -207,14 +225,7 @@ impl Reader {
                 return Ok(Next::Enough);
             }
             if self.since.is_some_and(|since| at < since) {
-                self.told_any = true;
                 continue;
-            }
-            if !std::mem::replace(&mut self.told_any, true) && self.since.is_some() {
-                warn(&[format!(
-                    "nothing is kept of what happened before {}, if anything did",
-                    clock_time(at)
-                )]);
             }
             for (id, name) in &self.nodes {
                 told.words = told.words.replace(id, name);
@@ -295,6 +306,8 @@ fn is_bad(event: &str) -> bool {
         "down",
         "unhealthy",
         "waits",
+        "degraded",
+        "no quorum",
         "paused",
     ]
     .iter()
@@ -310,17 +323,14 @@ fn for_eyes(told: &Told) -> String {
     };
     format!(
         "{at}  {:<8} {:<24} {style}{}{style:#}\n",
-        told.kind, told.name, told.words
+        told.kind,
+        escape::line(&told.name),
+        escape::line(&told.words)
     )
 }
 
-/// As the clock on this workstation's wall shows it.
 fn clock_time(at: Timestamp) -> String {
-    let at =
-        jiff::Timestamp::from_millisecond(i64::try_from(at.as_ms()).unwrap_or(i64::MAX)).unwrap_or_default();
-    at.to_zoned(TimeZone::system())
-        .strftime("%Y-%m-%d %H:%M:%S")
-        .to_string()
+    local_time(at, "%Y-%m-%d %H:%M:%S")
 }
 
 #[cfg(test)]
@@ -367,7 +377,6 @@ mod tests {
             nodes: Default::default(),
             services: Default::default(),
             last_at: Default::default(),
-            told_any: false,
             newest: 0,
         };
         let told = |service: &str, event: &str| Told {

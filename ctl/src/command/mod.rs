@@ -1,19 +1,24 @@
 //! One noun a file: arguments in, calls out, the answer printed.
 
+pub mod attach;
 pub mod cluster;
 mod cluster_backup;
 mod cluster_keys;
 mod cluster_spare;
+mod cluster_status;
 mod cluster_update;
 pub mod completion;
 pub mod content;
 pub mod context;
 pub mod events;
 pub mod exec;
+mod images;
 mod log_choice;
 pub mod network;
 pub mod network_doctor;
 pub mod node;
+mod node_rm;
+mod node_rows;
 mod output_file;
 pub mod rebalance;
 pub mod registry;
@@ -36,8 +41,10 @@ pub mod stack_restart;
 pub mod stack_rm;
 pub mod stack_select;
 mod stack_ship;
+mod stack_unset;
 mod stack_volumes;
 pub mod task;
+pub mod timed;
 pub mod top;
 pub mod version;
 pub mod volume;
@@ -51,8 +58,8 @@ use serde_json::Value;
 use crate::client::{Cluster, Created};
 use crate::exit::{Ends, Exit};
 use crate::render::format::{OneFormat, one_format};
-use crate::render::inspect;
 use crate::render::output::say;
+use crate::render::{escape, inspect, pretty};
 use crate::session::Session;
 
 /// Which things a command is about.
@@ -79,12 +86,16 @@ pub struct ShownArgs {
     /// json: one object a line; or a template such as '{{.ID}}', a line for each
     #[arg(short, long, value_name = "FORMAT", value_parser = one_format)]
     format: Option<OneFormat>,
+    /// Print indented text without empty fields, instead of JSON
+    #[arg(long, conflicts_with = "format")]
+    pretty: bool,
 }
 
 impl ShownArgs {
     /// The text for these.
     fn text(&self, found: Vec<Value>) -> anyhow::Result<String> {
         match &self.format {
+            None if self.pretty => Ok(found.iter().map(pretty::text).collect::<Vec<_>>().join("\n")),
             None => Ok(inspect::print(found)),
             Some(format) => found.iter().map(|one| format.line(one)).collect(),
         }
@@ -94,7 +105,7 @@ impl ShownArgs {
 /// Prints what the cluster wants the operator to know.
 pub(crate) fn warn(warnings: &[String]) {
     for warning in warnings {
-        anstream::eprintln!("warning: {warning}");
+        anstream::eprintln!("warning: {}", escape::line(warning));
     }
 }
 
@@ -109,7 +120,7 @@ where
     let mut failed = Vec::new();
     for name in names {
         if let Err(error) = one(name).await {
-            anstream::eprintln!("error: {error:#}");
+            anstream::eprintln!("error: {}", escape::paragraph(&format!("{error:#}")));
             failed.push((name.as_str(), crate::exit::of(&error)));
         }
     }

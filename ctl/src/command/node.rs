@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::json;
-use shoal_proto::node::NodeState;
 use tokio::time::{Instant, sleep};
 
-use super::{ShownArgs, for_each, inspect_each, simulate, task, version, warn, write_each};
-use crate::client::{Cluster, NodeRow, NodeUpdate};
+use super::timed::Timed;
+use super::{NamesArgs, ShownArgs, for_each, inspect_each, node_rm, node_rows, simulate, task, warn};
+use crate::client::{Cluster, NodeUpdate};
 use crate::exit::{Ends, Exit};
 use crate::flags;
 use crate::render::inspect;
-use crate::render::output::{Item, ListArgs, print_list, say};
-use crate::render::table::natural;
+use crate::render::output::{ListArgs, say};
 use crate::session::Session;
 use crate::values;
 use crate::wait::{self, Goal, WaitArgs};
@@ -51,30 +50,13 @@ pub enum Command {
     Ps(task::NodePsArgs),
     /// Make nodes managers
     #[command(after_help = "Example:\n  shoal node promote h2 h3")]
-    Promote {
-        /// Names, ids or unique prefixes
-        #[arg(required = true)]
-        nodes: Vec<String>,
-    },
+    Promote(Timed<NamesArgs>),
     /// Make managers workers again
     #[command(after_help = "Example:\n  shoal node demote h3")]
-    Demote {
-        /// Names, ids or unique prefixes
-        #[arg(required = true)]
-        nodes: Vec<String>,
-    },
+    Demote(Timed<NamesArgs>),
     /// Remove nodes: drain, wait until their tasks run elsewhere, demote, revoke
-    #[command(
-        after_help = "Examples:\n  shoal node rm h3\n  shoal node rm --force h3    # the host is dead and will not come back"
-    )]
-    Rm {
-        /// Names, ids or unique prefixes
-        #[arg(required = true)]
-        nodes: Vec<String>,
-        /// For a host that is dead: at once, and its return is refused
-        #[arg(short, long)]
-        force: bool,
-    },
+    #[command(after_help = node_rm::HELP)]
+    Rm(node_rm::RmArgs),
 }
 
 /// Arguments of `node update`.
@@ -133,10 +115,14 @@ const MANAGER: &str = "manager";
 impl Command {
     pub(crate) async fn run(self, session: &Session) -> anyhow::Result<Exit> {
         match self {
-            Self::Ls(args) => list(session, args).await,
+            Self::Ls(args) => node_rows::list(session, args).await,
             Self::Inspect { nodes, shown } => {
                 inspect_each(session, &nodes, &shown, async |c, node| {
-                    Ok(inspect::node(&c.node(node).await?))
+                    let id = c.node(node).await?.id;
+                    let rows = c.nodes(vec![format!("id={id}")]).await?;
+                    rows.first()
+                        .map(inspect::node)
+                        .with_context(|| format!("node {node} was just removed"))
                 })
                 .await
             }
@@ -145,114 +131,10 @@ impl Command {
                 wait.carry_out(update(session, args)).await
             }
             Self::Ps(args) => task::node_ps(session, args).await,
-            Self::Promote { nodes } => set_role(session, &nodes, MANAGER).await,
-            Self::Demote { nodes } => set_role(session, &nodes, WORKER).await,
-            Self::Rm { nodes, force } => {
-                write_each(session, &nodes, async |c, node| c.remove_node(node, force).await).await
-            }
+            Self::Promote(timed) => timed.run(|args| set_role(session, args.names, MANAGER)).await,
+            Self::Demote(timed) => timed.run(|args| set_role(session, args.names, WORKER)).await,
+            Self::Rm(args) => node_rm::run(session, args).await,
         }
-    }
-}
-
-async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
-    let mut rows = session.cluster().await?.nodes(args.filters).await?;
-    rows.sort_by(|a, b| natural(&a.node.name(), &b.node.name()));
-    let mut head = vec![
-        "ID",
-        "HOSTNAME",
-        "STATUS",
-        "AVAILABILITY",
-        "MANAGER STATUS",
-        "ENGINE VERSION",
-        "SHOAL VERSION",
-    ];
-    let mut items: Vec<Item> = rows.iter().map(item).collect();
-    // Most clusters have no such things, and need no empty column.
-    if rows.iter().any(|row| !lends(row).is_empty()) {
-        head.push("LENDS");
-    } else {
-        for item in &mut items {
-            item.cells.pop();
-        }
-    }
-    print_list(&args.print, &head, items)?;
-    Ok(Exit::Done)
-}
-
-/// Countable things that the node has for tasks: `gpu=2 licence=4`.
-fn lends(row: &NodeRow) -> String {
-    let known = row.node.status.description.as_ref();
-    let things = known.and_then(|known| known.generic.as_ref());
-    let words = things
-        .into_iter()
-        .flatten()
-        .map(|(kind, portion)| format!("{kind}={}", portion.size()));
-    words.collect::<Vec<_>>().join(" ")
-}
-
-fn item(row: &NodeRow) -> Item {
-    let node = &row.node;
-    let star = if row.is_self { " *" } else { "" };
-    let manager = row
-        .manager
-        .as_ref()
-        .map_or("", |m| match (m.leader, m.reachable) {
-            (true, _) => "leader",
-            (false, true) => "reachable",
-            (false, false) => "unreachable",
-        });
-    let engine = node
-        .status
-        .description
-        .as_ref()
-        .map_or("", |d| d.engine_version.as_str());
-    let availability = if node.plan.removing_since.is_some() {
-        "removing".to_owned()
-    } else {
-        node.plan.availability.to_string()
-    };
-    let status = match &node.status.state {
-        NodeState::Unknown if node.plan.keys.agent.is_none() => "no agent".to_owned(),
-        state => state.to_string(),
-    };
-    let ready = node
-        .status
-        .description
-        .as_ref()
-        .filter(|_| node.status.state == NodeState::Ready);
-    let problems = ready.map_or(&[][..], |known| &known.network_problems);
-    let note = if problems.is_empty() {
-        ""
-    } else {
-        " (network problem)"
-    };
-    Item {
-        id: node.id.to_string(),
-        cells: vec![
-            format!("{}{star}", node.id),
-            node.name().into_owned(),
-            format!("{status}{note}"),
-            availability.clone(),
-            manager.to_owned(),
-            engine.to_owned(),
-            version::of_node(row),
-            lends(row),
-        ],
-        data: json!({
-            "ID": node.id.to_string(),
-            "Hostname": node.name(),
-            "Status": status,
-            "Availability": availability,
-            "ManagerStatus": manager,
-            "EngineVersion": engine,
-            "AgentVersion": version::agent_version(row),
-            "ManagerVersion": row.manager.as_ref().map_or("", |manager| &manager.version),
-            "NetworkProblems": problems,
-            "Self": row.is_self,
-            "TasksRunning": row.tasks_running,
-            "Lends": lends(row),
-            "Labels": node.plan.labels,
-        }),
     }
 }
 
@@ -332,9 +214,9 @@ async fn has_role(cluster: &mut Cluster, node: &str, role: &str) -> anyhow::Resu
     }
 }
 
-async fn set_role(session: &Session, nodes: &[String], role: &str) -> anyhow::Result<Exit> {
+async fn set_role(session: &Session, nodes: Vec<String>, role: &str) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
-    for_each(nodes, async |node| {
+    for_each(&nodes, async |node| {
         let update = NodeUpdate {
             role: role.to_owned(),
             ..NodeUpdate::default()

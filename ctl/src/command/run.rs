@@ -11,7 +11,7 @@ use shoal_proto::task::TaskState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::service_revise::{CreateFlags, ImageArgs, name_networks, prepare_image, usage};
-use super::warn;
+use super::{timed, warn};
 use crate::client::{Changes, Cluster, LogLine, LogOptions, TaskRow};
 use crate::clock::request_id;
 use crate::exit::{self, Ends, Exit};
@@ -42,6 +42,9 @@ pub struct RunArgs {
     /// Leave the job there afterwards, for `service ps` and `service logs`
     #[arg(long)]
     keep: bool,
+    /// Stop and remove the job after so long, with exit code 125
+    #[arg(long, value_name = "DURATION", value_parser = crate::values::duration_ms)]
+    timeout: Option<u64>,
     #[command(flatten)]
     flags: CreateFlags,
     #[command(flatten)]
@@ -75,7 +78,7 @@ async fn one_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
     let created = cluster.create_service(&spec, credential).await?;
     warn(&created.warnings);
     let ended = tokio::select! {
-        ended = follow(&mut cluster, &created.id) => ended,
+        ended = timed::within(args.timeout, follow(&mut cluster, &created.id)) => ended,
         () = interruption.comes() => Ok(Exit::Interrupted),
     };
     if args.keep {

@@ -2,7 +2,9 @@
 
 use clap::{Args, Subcommand};
 
-use super::{ShownArgs, for_each, inspect_each, service_logs, service_revise, service_rows, task, warn};
+use super::{
+    ShownArgs, attach, for_each, inspect_each, service_logs, service_revise, service_rows, task, warn,
+};
 use crate::exit::{Ends, Exit};
 use crate::render::inspect;
 use crate::render::output::ListArgs;
@@ -47,6 +49,11 @@ pub enum Command {
     /// Go back to an older revision
     #[command(after_help = "Example:\n  shoal service rollback --to 3 web")]
     Rollback(service_revise::RollbackArgs),
+    /// Wait for the newest change of services, and exit with its exit code
+    #[command(
+        after_help = "Example:\n  shoal service update --detach --image nginx:1.28 web\n  shoal service wait web"
+    )]
+    Wait(attach::ServiceWaitArgs),
     /// Show what tasks wrote
     #[command(
         after_help = "Examples:\n  shoal service logs -f --tail 20 web\n  shoal service logs --since 10m --grep error web.2"
@@ -95,6 +102,7 @@ impl Command {
             Self::Scale(args) => args.wait.carry_out(scale(session, args)).await,
             Self::Update(args) => service_revise::update(session, *args).await,
             Self::Rollback(args) => service_revise::rollback(session, args).await,
+            Self::Wait(args) => attach::services(session, args).await,
             Self::Logs(args) => service_logs::run(session, args).await,
             Self::Rm(args) => args.wait.carry_out(remove(session, args)).await,
             Self::History(args) => service_rows::history(session, args).await,

@@ -3,11 +3,13 @@
 
 use clap::{Arg, ArgMatches, Args, FromArgMatches};
 use shoal_proto::network::ingress_network;
+use shoal_proto::registry::registry_of;
 use shoal_proto::service::{NetworkTarget, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_proto::update::{Direction, Rollout, Steering};
 
+use super::images::{self, Resolver};
 use super::warn;
-use crate::client::{Cluster, Credential, Rollback};
+use crate::client::{Cluster, Credential, Rollback, ServiceDetail};
 use crate::exit::{Ends, Exit};
 use crate::flags::{self, On};
 use crate::session::Session;
@@ -174,7 +176,9 @@ async fn make(session: &Session, args: CreateArgs) -> anyhow::Result<Exit> {
     let created = cluster.create_service(&spec, credential).await?;
     warn(&created.warnings);
     args.wait.say(&format!("{}\n", created.id));
-    wait::services(&mut cluster, vec![created.id], Goal::Converged, args.wait).await
+    let exit = wait::services(&mut cluster, vec![created.id], Goal::Converged, args.wait).await?;
+    images::warn_of_anonymous_volumes(&mut cluster, [&spec].into_iter()).await;
+    Ok(exit)
 }
 
 /// Looks the digest up once, and takes the credentials along where that was asked for. A registry may be slow: what the
@@ -183,7 +187,7 @@ pub(super) async fn prepare_image(
     cluster: &mut Cluster,
     spec: &mut ServiceSpec,
     args: &ImageArgs,
-    existing: Option<(&str, u64)>,
+    existing: Option<&ServiceDetail>,
 ) -> anyhow::Result<Option<Credential>> {
     let image = spec.template.container.image.clone();
     let credential = if args.with_registry_auth {
@@ -192,18 +196,18 @@ pub(super) async fn prepare_image(
         None
     };
     if !args.no_resolve_image && spec.template.container.image_digest.is_none() && !image.contains('@') {
-        cluster.check_service(spec, existing).await?;
-        let (digest, platforms, warning) = cluster.resolve_image(&image, credential.clone()).await?;
-        if !warning.is_empty() {
-            warn(&[format!(
-                "image {image} has no digest for this revision, each node uses its own: {warning}"
-            )]);
-        }
-        let placement = &mut spec.template.placement;
-        if !platforms.is_empty() && !placement.platforms_asked {
-            placement.platforms = platforms;
-        }
-        spec.template.container.image_digest = digest;
+        let id = existing.map(|seen| (seen.row.service.id.to_string(), seen.row.service.meta.version));
+        cluster
+            .check_service(spec, id.as_ref().map(|(id, version)| (id.as_str(), *version)))
+            .await?;
+        let credentials = credential
+            .iter()
+            .map(|credential| (registry_of(&image).to_owned(), credential.clone()))
+            .collect();
+        let current = existing
+            .map(|seen| &*seen.revision.template)
+            .filter(|current| current.container.image == image);
+        Resolver::new(cluster, &credentials).pin(spec, current).await?;
     }
     Ok(credential)
 }
@@ -240,14 +244,13 @@ async fn change(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
         name_networks(&mut cluster, &mut spec.template).await?;
     }
     flags::apply(&mut spec, &args.flags.0, On::Update).map_err(usage)?;
-    let image_changed = spec.template.container.image != seen.revision.template.container.image;
-    if image_changed {
+    let image_given = flags::any_of(&args.flags.0, &["image"]);
+    if image_given {
         image::check(&spec.template.container.image).map_err(|why| Ends::with(Exit::Usage, why))?;
     }
     let id = seen.row.service.id.to_string();
-    let credential = if image_changed || args.image.with_registry_auth {
-        let existing = Some((id.as_str(), seen.row.service.meta.version));
-        prepare_image(&mut cluster, &mut spec, &args.image, existing).await?
+    let credential = if image_given || args.image.with_registry_auth {
+        prepare_image(&mut cluster, &mut spec, &args.image, Some(&seen)).await?
     } else {
         None
     };

@@ -3,6 +3,7 @@
 use clap::Args;
 use serde_json::json;
 use shoal_proto::service::{Mode, Revision};
+use shoal_proto::update::{Direction, RolloutState};
 
 use crate::client::ServiceRow;
 use crate::exit::Exit;
@@ -30,7 +31,9 @@ pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Ex
 /// Prints services as `service ls` does.
 pub(crate) fn print_services(args: &ListArgs, mut rows: Vec<ServiceRow>) -> anyhow::Result<()> {
     rows.sort_by(|a, b| natural(&a.service.name, &b.service.name));
-    let head = ["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"];
+    let head = [
+        "ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS", "HEALTH", "UPDATE",
+    ];
     print_list(&args.print, &head, rows.iter().map(item).collect())
 }
 
@@ -66,6 +69,8 @@ fn item(row: &ServiceRow) -> Item {
             replicas.clone(),
             row.image.clone(),
             published.clone(),
+            row.status.health.state.to_string(),
+            update(row),
         ],
         data: json!({
             "ID": service.id.to_string(),
@@ -79,7 +84,25 @@ fn item(row: &ServiceRow) -> Item {
             "Ports": published,
             "Stack": row.stack,
             "Labels": service.settings.labels,
+            "Health": inspect::health(&row.status.health),
+            "Update": update(row),
         }),
+    }
+}
+
+/// The state of the last update. Empty if it completed.
+fn update(row: &ServiceRow) -> String {
+    let Some(rollout) = &row.service.rollout else {
+        return String::new();
+    };
+    let count = format!("{}/{}", row.status.updated, row.desired);
+    match (rollout.direction, rollout.state) {
+        (Direction::Update, RolloutState::Running) => format!("updating {count}"),
+        (Direction::Update, RolloutState::Paused) => format!("paused at {count}"),
+        (Direction::Update, RolloutState::Completed) => String::new(),
+        (Direction::Rollback, RolloutState::Running) => format!("rolling back {count}"),
+        (Direction::Rollback, RolloutState::Paused) => format!("rollback paused at {count}"),
+        (Direction::Rollback, RolloutState::Completed) => "rolled back".to_owned(),
     }
 }
 

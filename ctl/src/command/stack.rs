@@ -4,12 +4,14 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::service_rows::print_services;
+use super::timed::Timed;
 use super::{
-    service_logs, stack_config, stack_deploy, stack_diff, stack_files, stack_history, stack_outcome,
+    attach, service_logs, stack_config, stack_deploy, stack_diff, stack_files, stack_history, stack_outcome,
     stack_pull, stack_restart, stack_rm, task,
 };
 use crate::client::{Presence, StackRow};
 use crate::exit::Exit;
+use crate::render::inspect;
 use crate::render::output::{Item, ListArgs, print_list};
 use crate::render::table::natural;
 use crate::session::Session;
@@ -23,6 +25,11 @@ pub enum Command {
         after_help = "Example:\n  shoal stack deploy -c compose.yaml shop"
     )]
     Deploy(Box<stack_deploy::DeployArgs>),
+    /// Wait for the newest deploy of a stack, and exit with its exit code
+    #[command(
+        after_help = "Example:\n  shoal stack deploy --detach -c compose.yaml shop\n  shoal stack wait shop"
+    )]
+    Wait(attach::StackWaitArgs),
     /// Say what holds for Compose files, offline
     #[command(after_help = "Example:\n  shoal stack check -c compose.yaml --strict")]
     Check(stack_files::CheckArgs),
@@ -70,7 +77,7 @@ pub enum Command {
     #[command(
         after_help = "Examples:\n  shoal stack pull -c compose.yaml shop   # what the file would run\n  shoal stack pull shop                   # what runs, for nodes that came since"
     )]
-    Pull(Box<stack_pull::PullArgs>),
+    Pull(Box<Timed<stack_pull::PullArgs>>),
     /// Remove stacks: services, networks, secrets and configs; volumes stay
     #[command(
         visible_aliases = ["remove", "down"],
@@ -105,7 +112,8 @@ impl Command {
             Self::Restart(args) => stack_restart::run(session, args).await,
             Self::Stop(args) => stack_restart::stop(session, args, Presence::Stopped).await,
             Self::Start(args) => stack_restart::stop(session, args, Presence::Started).await,
-            Self::Pull(args) => stack_pull::run(session, *args).await,
+            Self::Pull(timed) => timed.run(|args| stack_pull::run(session, args)).await,
+            Self::Wait(args) => attach::stack(session, args).await,
             Self::Rm(args) => stack_rm::run(session, args).await,
         }
     }
@@ -120,17 +128,23 @@ async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
     };
     let item = |row: &StackRow| Item {
         id: row.stack.id.to_string(),
-        cells: vec![row.stack.name.clone(), row.services.to_string(), newest(row)],
+        cells: vec![
+            row.stack.name.clone(),
+            row.services.to_string(),
+            newest(row),
+            row.health.state.to_string(),
+        ],
         data: json!({
             "ID": row.stack.id.to_string(),
             "Name": row.stack.name,
             "Services": row.services,
             "Outcome": newest(row),
+            "Health": inspect::health(&row.health),
         }),
     };
     print_list(
         &args.print,
-        &["NAME", "SERVICES", "OUTCOME"],
+        &["NAME", "SERVICES", "OUTCOME", "HEALTH"],
         rows.iter().map(item).collect(),
     )?;
     Ok(Exit::Done)

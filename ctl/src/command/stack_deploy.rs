@@ -6,14 +6,15 @@ use clap::{Args, ValueEnum};
 use serde_json::json;
 use shoal_proto::reason::Reason;
 use shoal_proto::registry::registry_of;
-use shoal_proto::service::{Platform, Service, ServiceSpec, TaskTemplate};
+use shoal_proto::service::{Service, ServiceSpec, TaskTemplate};
 use shoal_proto::stack::OnFailure;
 use shoal_proto::update::{Direction, Rollout, RolloutState};
 
+use super::images::{self, Resolve, Resolver};
 use super::stack_build::{Docker, Make};
 use super::stack_files::FileArgs;
 use super::stack_select::SelectArgs;
-use super::{stack_outcome, stack_ship, warn};
+use super::{stack_outcome, stack_ship, stack_unset, warn};
 use crate::client::{Cluster, Credential, DeployOrder, Extent, ServiceRow, StackChange, StackDeployed};
 use crate::compose::{self, Converted, Loaded};
 use crate::exit::{Ends, Exit};
@@ -39,9 +40,9 @@ pub struct DeployArgs {
     #[arg(long, requires = "build", conflicts_with = "push")]
     ship: bool,
     /// When to ask the registry for the digest behind a tag: always, when the image in the file changed, or never: then
-    /// nodes pull what they are missing
-    #[arg(long, visible_alias = "pull", value_name = "WHEN", default_value = "changed")]
-    resolve_image: Resolve,
+    /// nodes pull what they are missing. The default is the cluster's --resolve-images
+    #[arg(long, visible_alias = "pull", value_name = "WHEN")]
+    resolve_image: Option<Resolve>,
     /// Give this workstation's credentials for the images' registries to the cluster
     #[arg(long)]
     with_registry_auth: bool,
@@ -51,6 +52,9 @@ pub struct DeployArgs {
     /// asks for that
     #[arg(long, value_name = "ACTION")]
     on_failure: Option<FailureOfStack>,
+    /// Deploy although a variable that is not set would blank a value of a running service
+    #[arg(long)]
+    allow_unset: bool,
     /// Only show what would be done, and why: nothing is written
     #[arg(long)]
     dry_run: bool,
@@ -62,18 +66,6 @@ pub struct DeployArgs {
     wait: WaitArgs,
     /// Name of the stack; without it, name: in the file or the folder's name
     stack: Option<String>,
-}
-
-/// When a tag is turned into a digest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Resolve {
-    /// At every deployment.
-    Always,
-    /// When the image in the file is another one than the service runs.
-    Changed,
-    /// Not at all.
-    #[value(alias = "missing")]
-    Never,
 }
 
 /// What becomes of the stack when a service fails.
@@ -91,9 +83,11 @@ pub(super) struct FromFiles<'a> {
     pub(super) select: &'a SelectArgs,
     pub(super) stack: Option<String>,
     pub(super) prune: bool,
-    pub(super) resolve: Resolve,
+    pub(super) resolve: Option<Resolve>,
     pub(super) make: Make,
     pub(super) with_registry_auth: bool,
+    /// Whether an unset variable may blank a running value.
+    pub(super) allow_unset: bool,
 }
 
 /// It is ready.
@@ -137,14 +131,22 @@ pub(super) async fn prepare(session: &Session, from: &FromFiles<'_>) -> anyhow::
     if from.stack.is_none() && before.is_empty() {
         warn_of_second(&mut cluster, &loaded).await?;
     }
-    let when = (from.resolve, before.as_slice());
+    let running = running(&mut cluster, &converted.spec.services, &before).await?;
+    if !from.allow_unset {
+        stack_unset::check(&loaded, &converted.spec.services, &running)?;
+    }
     let services = &mut converted.spec.services;
     let docker = Docker::default();
     let built = docker.make(&loaded.builds, services, from.make).await?;
     if from.make == Make::Shipped {
         stack_ship::ship(&mut cluster, &docker, services, &built).await?;
     }
-    resolve(&mut cluster, (&mut converted, &built), when, &credentials).await?;
+    let mut resolver = Resolver::new(&mut cluster, &credentials);
+    let unbuilt = services
+        .iter_mut()
+        .filter(|service| !built.contains(&service.name));
+    resolver.pin_all(unbuilt, &running, from.resolve).await?;
+    resolver.refuse_data_directories(&converted).await?;
     Ok(Prepared {
         cluster,
         stack: loaded.stack,
@@ -189,6 +191,7 @@ async fn deploy(session: &Session, args: DeployArgs) -> anyhow::Result<Exit> {
             _ => Make::Here,
         },
         with_registry_auth: args.with_registry_auth,
+        allow_unset: args.allow_unset,
     };
     let mut prepared = prepare(session, &from).await?;
     let asked = args.on_failure.map(|action| match action {
@@ -220,12 +223,20 @@ async fn deploy(session: &Session, args: DeployArgs) -> anyhow::Result<Exit> {
     let deployed = cluster.deploy_stack(&converted.spec, order).await?;
     warn(&deployed.warnings);
     tell(&stack, &deployed, args.wait.format);
-    if args.wait.detach {
-        return Ok(Exit::Done);
+    let mut exit = Exit::Done;
+    if !args.wait.detach {
+        let now = services(&mut cluster, &stack).await?;
+        let goals = goals(&deployed, &before, &now);
+        exit = stack_outcome::follow(&mut cluster, &deployed, goals, args.wait).await?;
     }
-    let now = services(&mut cluster, &stack).await?;
-    let goals = goals(&deployed, &before, &now);
-    stack_outcome::follow(&mut cluster, &deployed, goals, args.wait).await
+    let is_changed = |service: &&ServiceSpec| {
+        deployed
+            .changes
+            .iter()
+            .any(|change| change.name == service.name && change.what != "unchanged")
+    };
+    images::warn_of_anonymous_volumes(&mut cluster, converted.spec.services.iter().filter(is_changed)).await;
+    Ok(exit)
 }
 
 /// Says what would be done, and of which revision of the stack that was told.
@@ -276,6 +287,32 @@ pub(super) fn print_plan(changes: &[Change], format: Format) {
 /// Services of the stack, none before its first deployment.
 async fn services(cluster: &mut Cluster, stack: &str) -> anyhow::Result<Vec<ServiceRow>> {
     cluster.services(vec![format!("stack={stack}")]).await
+}
+
+/// The current specs of those services that exist already, by name.
+async fn running(
+    cluster: &mut Cluster,
+    wanted: &[ServiceSpec],
+    before: &[ServiceRow],
+) -> anyhow::Result<BTreeMap<String, ServiceSpec>> {
+    let mut running = BTreeMap::new();
+    for Service {
+        id, name, settings, ..
+    } in before.iter().map(|row| &row.service)
+    {
+        if wanted.iter().any(|service| service.name == *name) {
+            let template = TaskTemplate::clone(&cluster.service(&id.text()).await?.revision.template);
+            running.insert(
+                name.clone(),
+                ServiceSpec {
+                    name: name.clone(),
+                    settings: settings.clone(),
+                    template,
+                },
+            );
+        }
+    }
+    Ok(running)
 }
 
 /// What each service is waited for. `before` and `now` are the stack's services before and after the order.
@@ -379,115 +416,6 @@ pub(super) fn credentials<'i>(images: impl Iterator<Item = &'i str>) -> BTreeMap
         }
     }
     found
-}
-
-/// What a tag stands for: a digest, and what the image was built for.
-type Resolved = (Option<String>, Vec<Platform>);
-
-/// Turns tags into digests, each image once. What was just built is known already.
-async fn resolve(
-    cluster: &mut Cluster,
-    (converted, built): (&mut Converted, &[String]),
-    (when, before): (Resolve, &[ServiceRow]),
-    credentials: &BTreeMap<String, Credential>,
-) -> anyhow::Result<()> {
-    let running = match when {
-        Resolve::Always => BTreeMap::new(),
-        Resolve::Changed | Resolve::Never => running(cluster, converted, before).await?,
-    };
-    let mut known: BTreeMap<String, Resolved> = BTreeMap::new();
-    for service in &mut converted.spec.services {
-        let image = service.template.container.image.clone();
-        if image.contains('@') || built.contains(&service.name) {
-            continue;
-        }
-        let credential = credentials.get(registry_of(&image)).cloned();
-        if let Some((digest, platforms)) = running.get(&(service.name.clone(), image.clone())) {
-            let (digest, mut platforms) = (digest.clone(), platforms.clone());
-            let unknown = platforms.is_empty() && service.template.placement.platforms.is_empty();
-            if let Some(digest) = digest.as_ref().filter(|_| unknown && when != Resolve::Never) {
-                platforms = built_for(cluster, (&image, digest), credential).await?;
-            }
-            set(service, (digest, platforms));
-            continue;
-        }
-        if when == Resolve::Never {
-            continue;
-        }
-        if !known.contains_key(&image) {
-            let (digest, platforms, warning) = cluster.resolve_image(&image, credential).await?;
-            if !warning.is_empty() {
-                warn(&[format!(
-                    "{image} has no digest, so nodes may run different contents of it: {warning}"
-                )]);
-            }
-            known.insert(image.clone(), (digest, platforms));
-        }
-        set(service, known[&image].clone());
-    }
-    Ok(())
-}
-
-/// What an image was built for whose digest is known, so that no other content comes with the answer.
-async fn built_for(
-    cluster: &mut Cluster,
-    (image, digest): (&str, &str),
-    credential: Option<Credential>,
-) -> anyhow::Result<Vec<Platform>> {
-    let same = format!("{image}@{digest}");
-    let (_, platforms, warning) = cluster.resolve_image(&same, credential).await?;
-    if !warning.is_empty() {
-        warn(&[format!(
-            "nobody knows what {image} was built for, so any node may get it: {warning}"
-        )]);
-    }
-    Ok(platforms)
-}
-
-fn set(service: &mut ServiceSpec, (digest, platforms): Resolved) {
-    service.template.container.image_digest = digest;
-    // A platform: of the file goes before those the image was built for.
-    if service.template.placement.platforms.is_empty() {
-        service.template.placement.platforms = platforms;
-    }
-}
-
-/// What the services of the file run now, by service and image text.
-async fn running(
-    cluster: &mut Cluster,
-    converted: &Converted,
-    before: &[ServiceRow],
-) -> anyhow::Result<BTreeMap<(String, String), Resolved>> {
-    let mut running = BTreeMap::new();
-    for row in before {
-        let name = &row.service.name;
-        if !converted
-            .spec
-            .services
-            .iter()
-            .any(|service| service.name == *name)
-        {
-            continue;
-        }
-        let detail = cluster.service(&row.service.id.text()).await?;
-        let template = &detail.revision.template;
-        running.insert(
-            (name.clone(), template.container.image.clone()),
-            resolved_for(template),
-        );
-    }
-    Ok(running)
-}
-
-/// What the image of a template was resolved to. Platforms that the file of then asked for say nothing of the image.
-fn resolved_for(template: &TaskTemplate) -> Resolved {
-    let placement = &template.placement;
-    let platforms = if placement.platforms_asked {
-        Vec::new()
-    } else {
-        placement.platforms.clone()
-    };
-    (template.container.image_digest.clone(), platforms)
 }
 
 #[cfg(test)]

@@ -8,8 +8,9 @@ use shoal_proto::service::{Mode, Platform, Service, ServiceSettings, ServiceSpec
 use shoal_proto::time::Timestamp;
 use shoal_proto::update::{Direction, RolloutState};
 
-use super::{goal, goes_on_with, resolved_for, set, stays_paused};
+use super::{goal, goes_on_with, stays_paused};
 use crate::client::StackChange;
+use crate::command::images::{resolved_for, set};
 use crate::wait::Goal;
 
 fn service(revision: u128, rollout: Option<(Direction, RolloutState)>) -> Service {

@@ -2,8 +2,9 @@
 
 use clap::Args;
 
+use super::images::Resolve;
 use super::stack_build::Make;
-use super::stack_deploy::{FromFiles, Prepared, Resolve, prepare, print_plan};
+use super::stack_deploy::{FromFiles, Prepared, prepare, print_plan};
 use super::stack_files::FileArgs;
 use super::stack_select::SelectArgs;
 use crate::client::{DeployOrder, Extent};
@@ -23,14 +24,8 @@ pub struct DiffArgs {
     #[command(flatten)]
     select: SelectArgs,
     /// With -c: when to ask the registry for the digest behind a tag, as for `stack deploy`
-    #[arg(
-        long,
-        visible_alias = "pull",
-        value_name = "WHEN",
-        default_value = "changed",
-        requires = "files"
-    )]
-    resolve_image: Resolve,
+    #[arg(long, visible_alias = "pull", value_name = "WHEN", requires = "files")]
+    resolve_image: Option<Resolve>,
     /// End with 8 when something differs
     #[arg(long)]
     exit_code: bool,
@@ -80,6 +75,7 @@ async fn against_the_cluster(session: &Session, args: &DiffArgs) -> anyhow::Resu
         resolve: args.resolve_image,
         make: Make::Nothing,
         with_registry_auth: false,
+        allow_unset: true,
     };
     let Prepared {
         mut cluster,

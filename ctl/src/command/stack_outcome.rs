@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use shoal_proto::id::ServiceId;
-use shoal_proto::stack::{Outcome, OutcomeState, Stack, StackRevision};
+use shoal_proto::reason::Reason;
+use shoal_proto::stack::{Outcome, OutcomeState, ROLLED_BACK_BY, Stack, StackRevision};
 use tokio::time::{Instant, timeout_at};
 
 use super::warn;
 use crate::client::{Changes, Cluster, StackChange, StackDeployed};
 use crate::exit::{self, Ends, Exit};
-use crate::wait::{self, Goal, WaitArgs};
+use crate::render::escape;
+use crate::wait::{self, CrashLoop, Goal, WaitArgs};
 
 /// The managers see what was seen here within this time.
 const SEEN_WITHIN: Duration = Duration::from_secs(10);
@@ -21,6 +23,18 @@ const SEEN_WITHIN: Duration = Duration::from_secs(10);
 /// # Errors
 /// With what went wrong, and the exit code that says how it ended.
 pub(super) async fn follow(
+    cluster: &mut Cluster,
+    deployed: &StackDeployed,
+    goals: BTreeMap<String, Goal>,
+    wait: WaitArgs,
+) -> anyhow::Result<Exit> {
+    let word = wait::done_word(&goals);
+    let exit = outcome_of(cluster, deployed, goals, wait).await?;
+    wait.print_done(word);
+    Ok(exit)
+}
+
+async fn outcome_of(
     cluster: &mut Cluster,
     deployed: &StackDeployed,
     goals: BTreeMap<String, Goal>,
@@ -44,16 +58,18 @@ async fn settle(
 ) -> anyhow::Result<Exit> {
     let exit = seen.as_ref().map_or_else(exit::of, |exit| *exit);
     let failed = matches!(exit, Exit::Failed | Exit::RolledBack | Exit::Refused);
-    if !failed && exit != Exit::Done {
+    // The managers keep restarting a task that crashes, so its deploy has no outcome.
+    let keeps_crashing = seen.as_ref().is_err_and(anyhow::Error::is::<CrashLoop>);
+    if keeps_crashing || (!failed && exit != Exit::Done) {
         return seen;
     }
     let mut changes = Changes::of(Vec::new());
-    let began = Instant::now();
+    let (began, timeout) = (Instant::now(), Duration::from_millis(wait.timeout_ms()));
     loop {
         let stack = match cluster.stack(&deployed.id).await {
             Ok(stack) => stack,
             // It goes on without a leader, who may be long in coming on a busy day; each call has waited for one already.
-            Err(error) if exit::of(&error) == Exit::NoManager && began.elapsed() < wait.timeout => continue,
+            Err(error) if exit::of(&error) == Exit::NoManager && began.elapsed() < timeout => continue,
             // It is gone: what was seen of it says more.
             Err(_) if failed => return seen,
             Err(error) => return Err(error),
@@ -65,8 +81,11 @@ async fn settle(
         };
         let until = match outcome.state {
             OutcomeState::RolledBack => return gone_back(cluster, &stack, outcome, wait).await,
-            OutcomeState::TurnsBack => began + wait.timeout,
+            OutcomeState::TurnsBack => began + timeout,
             _ if other.is_none() && has_converged(&ours) => return excused(seen),
+            OutcomeState::Failed if is_abandoned(outcome) => {
+                return Err(Ends::with(Exit::RolledBack, why(outcome)));
+            }
             OutcomeState::Failed if failed => return seen,
             OutcomeState::Going if failed && other.is_none() => began + SEEN_WITHIN,
             OutcomeState::Going | OutcomeState::Converged | OutcomeState::Failed => {
@@ -145,15 +164,14 @@ async fn gone_back(
         return Err(Ends::with(Exit::RolledBack, why(outcome)));
     };
     let services = newest.services.keys().map(ToString::to_string).collect();
-    let back = StackDeployed {
-        id: stack.id.to_string(),
-        revision: newest.number,
-        index: 0,
-        changes: Vec::new(),
-        warnings: Vec::new(),
-        names: Default::default(),
-    };
-    Box::pin(follow(cluster, &back, wait::each(services, Goal::Found), wait)).await?;
+    let back = StackDeployed::of_revision(stack, newest.number);
+    Box::pin(outcome_of(
+        cluster,
+        &back,
+        wait::each(services, Goal::Found),
+        wait,
+    ))
+    .await?;
     let to = newest.restores.unwrap_or(newest.number);
     let message = format!(
         "stack {} went back to revision {to}: {}",
@@ -166,17 +184,27 @@ async fn gone_back(
 /// Which service failed, and why; empty when none did.
 pub(super) fn why(outcome: &Outcome) -> String {
     let failure = outcome.failure.as_ref();
-    failure.map_or_else(String::new, |(service, why)| format!("{service}: {why}"))
+    failure.map_or_else(String::new, |(service, why)| {
+        escape::line(&format!("{service}: {why}"))
+    })
 }
 
 /// How a revision went, in a word or two; one that another followed before it was through is `overtaken`.
 pub(super) fn word(stack: &Stack, revision: &StackRevision) -> String {
     let newest = stack.revisions.last().map(|newest| newest.number);
-    match revision.outcome.as_ref().map(|outcome| outcome.state) {
+    match &revision.outcome {
         None => String::new(),
-        Some(OutcomeState::Going) if newest != Some(revision.number) => "overtaken".to_owned(),
-        Some(state) => state.to_string(),
+        Some(outcome) if is_abandoned(outcome) => OutcomeState::RolledBack.to_string(),
+        Some(outcome) if outcome.state == OutcomeState::Going && newest != Some(revision.number) => {
+            "overtaken".to_owned()
+        }
+        Some(outcome) => outcome.state.to_string(),
     }
+}
+
+/// Whether an operator rolled a service of the deploy back.
+fn is_abandoned(outcome: &Outcome) -> bool {
+    matches!(&outcome.failure, Some((_, Reason::Operator(text))) if text.starts_with(ROLLED_BACK_BY))
 }
 
 #[cfg(test)]

@@ -5,8 +5,9 @@ use std::pin::pin;
 use clap::Args;
 use futures::StreamExt as _;
 
+use super::images::Resolve;
 use super::stack_build::Make;
-use super::stack_deploy::{FromFiles, Prepared, Resolve, credentials, prepare};
+use super::stack_deploy::{FromFiles, Prepared, credentials, prepare};
 use super::stack_files::FileArgs;
 use super::stack_select::SelectArgs;
 use crate::client::{Cluster, Credential};
@@ -22,14 +23,8 @@ pub struct PullArgs {
     #[command(flatten)]
     select: SelectArgs,
     /// With -c: when to ask the registry for the digest behind a tag, as for `stack deploy`
-    #[arg(
-        long,
-        visible_alias = "pull",
-        value_name = "WHEN",
-        default_value = "changed",
-        requires = "files"
-    )]
-    resolve_image: Resolve,
+    #[arg(long, visible_alias = "pull", value_name = "WHEN", requires = "files")]
+    resolve_image: Option<Resolve>,
     /// Use this workstation's credentials for the images' registries; the cluster does not keep them
     #[arg(long)]
     with_registry_auth: bool,
@@ -47,6 +42,7 @@ pub(super) async fn run(session: &Session, args: PullArgs) -> anyhow::Result<Exi
             resolve: args.resolve_image,
             make: Make::Nothing,
             with_registry_auth: args.with_registry_auth,
+            allow_unset: true,
         };
         let Prepared {
             cluster,

@@ -142,10 +142,21 @@ async fn look_at_volumes(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Re
 
 /// Until networks, secrets and configs are gone, too: they go after the last task that uses them.
 async fn until_gone(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Result<()> {
+    let mut awaited = Vec::new();
+    for stack in stacks {
+        let tasks = cluster.tasks(of_stack(stack)).await?;
+        match tasks.iter().find(|row| row.unknown_since.is_some()) {
+            Some(row) => warn(&[format!(
+                "the networks, secrets and configs of stack {stack} stay until node {} returns or is removed",
+                row.node
+            )]),
+            None => awaited.push(stack.clone()),
+        }
+    }
     let mut last = Vec::new();
     let mut changed = Instant::now();
     loop {
-        let left = look(cluster, stacks).await?;
+        let left = look(cluster, &awaited).await?;
         if left.is_empty() {
             return Ok(());
         }

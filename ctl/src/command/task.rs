@@ -162,7 +162,7 @@ fn item(row: &TaskRow, older: bool, no_trunc: bool) -> Item {
             if no_trunc {
                 error.clone()
             } else {
-                cut(&error.replace('\n', " "), ERROR_CHARACTERS_MAX)
+                cut(&error, ERROR_CHARACTERS_MAX)
             },
             published.clone(),
         ],

@@ -4,6 +4,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use shoal_proto::volume::{RelocationState, Volume};
 
+use super::timed::Timed;
 use super::volume_copy::{self, BackupArgs, RestoreArgs};
 use super::volume_move::{self, MoveArgs};
 use super::{ShownArgs, for_each, warn};
@@ -34,17 +35,17 @@ pub enum Command {
         visible_alias = "remove",
         after_help = "Example:\n  shoal volume rm --node h2 shop_data"
     )]
-    Rm(RmArgs),
+    Rm(Timed<RmArgs>),
     /// Save the files of a volume to a file of this machine
     #[command(
         after_help = "The file is a tar archive packed with gzip, which any tar reads, and ends with its checksum. It has its name \
                       only when it is whole.\n\nExamples:\n  shoal volume backup -o data.tar.gz shop_data\n  \
                       shoal volume backup --before 'pg_dump -U shop -f /data/dump.sql' -o db.tar.gz shop_db"
     )]
-    Backup(BackupArgs),
+    Backup(Timed<BackupArgs>),
     /// Bring a volume back from such a file, all at once
     #[command(after_help = "Example:\n  shoal volume restore shop_data data.tar.gz")]
-    Restore(RestoreArgs),
+    Restore(Timed<RestoreArgs>),
     /// Move local volumes to another node, with the tasks that use them
     #[command(after_help = volume_move::HELP)]
     Move(MoveArgs),
@@ -88,9 +89,9 @@ impl Command {
         match self {
             Self::Ls(args) => list(session, args).await,
             Self::Inspect(args) => look(session, &args).await,
-            Self::Rm(args) => remove(session, args).await,
-            Self::Backup(args) => volume_copy::backup(session, args).await,
-            Self::Restore(args) => volume_copy::restore(session, args).await,
+            Self::Rm(timed) => timed.run(|args| remove(session, args)).await,
+            Self::Backup(timed) => timed.run(|args| volume_copy::backup(session, args)).await,
+            Self::Restore(timed) => timed.run(|args| volume_copy::restore(session, args)).await,
             Self::Move(args) => volume_move::run(session, args).await,
         }
     }

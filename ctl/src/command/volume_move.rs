@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use shoal_proto::volume::{Relocation, RelocationState, Volume};
 
+use super::timed;
 use crate::client::Cluster;
 use crate::client::volume::{Move, StartedMove};
 use crate::exit::{Ends, Exit};
@@ -59,14 +60,14 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exi
         let started = cluster.move_volumes(asked).await?;
         wait.say(&format!("{}\n", args.volumes.join("\n")));
         if !args.cancel && !wait.detach {
-            follow(&mut cluster, &started, wait).await?;
+            timed::within(wait.given_timeout_ms(), follow(&mut cluster, &started, wait)).await?;
         }
         wait::services(&mut cluster, started.services, Goal::Settled, wait).await
     })
     .await
 }
 
-/// Waits until every volume has moved. The wait has no timeout, because the leader ends a move whose nodes are lost.
+/// Waits until every volume has moved. The wait has no default timeout, because the leader ends a move whose nodes are lost.
 async fn follow(cluster: &mut Cluster, started: &StartedMove, wait: WaitArgs) -> anyhow::Result<()> {
     let mut printed = BTreeSet::new();
     loop {

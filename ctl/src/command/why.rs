@@ -5,9 +5,9 @@ use serde_json::{Value, json};
 
 use crate::client::why::{Cause, Explanation, Fix, Matter, Shortfall, Verdict};
 use crate::exit::Exit;
-use crate::render::inspect;
 use crate::render::output::{Format, say};
 use crate::render::table::Table;
+use crate::render::{escape, inspect};
 use crate::session::Session;
 
 /// Below the options.
@@ -59,9 +59,9 @@ pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<Exit
 }
 
 fn text(said: &Explanation) -> String {
-    let mut out = format!("{} {}: {}\n", said.kind, said.name, said.summary);
+    let mut out = format!("{} {}: {}\n", said.kind, said.name, escape::line(&said.summary));
     for fact in &said.facts {
-        out.push_str(&format!("  {fact}\n"));
+        out.push_str(&format!("  {}\n", escape::line(fact)));
     }
     if !said.matters.is_empty() {
         out.push_str(&format!("\n{}", matters(&said.matters)));
@@ -80,7 +80,7 @@ fn text(said: &Explanation) -> String {
         out.push_str("\nHow it came to this:\n");
     }
     for Cause { at, what } in &said.causes {
-        out.push_str(&format!("  {}  {what}\n", inspect::time(*at)));
+        out.push_str(&format!("  {}  {}\n", inspect::time(*at), escape::line(what)));
     }
     out
 }
@@ -92,7 +92,7 @@ fn matters(all: &[Matter]) -> String {
             one.name.clone(),
             dash(&one.node),
             one.stands.clone(),
-            one.reason.replace('\n', " "),
+            one.reason.clone(),
         ]);
     }
     table.render()
@@ -121,9 +121,9 @@ fn fixes(all: &[Fix]) -> String {
     };
     let mut out = head.to_owned();
     for (at, fix) in all.iter().enumerate() {
-        out.push_str(&format!("  {}. {}\n", at + 1, fix.words));
+        out.push_str(&format!("  {}. {}\n", at + 1, escape::line(&fix.words)));
         for command in &fix.commands {
-            out.push_str(&format!("       {command}\n"));
+            out.push_str(&format!("       {}\n", escape::line(command)));
         }
     }
     out

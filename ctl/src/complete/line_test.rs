@@ -19,6 +19,7 @@ const FREE: &[&str] = &[
     "cert_expiry",
     "command",
     "content_history_limit",
+    "crash_timeout",
     "dispatcher_heartbeat",
     "driver",
     "engine_grace",

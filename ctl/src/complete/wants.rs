@@ -69,7 +69,7 @@ pub(super) fn of(path: &[&str], arg: &Arg, stack: Option<&str>) -> Want {
         "context" if ["use", "rm"].contains(&verb) => Want::Live(Kind::Contexts),
         "service" => of_service(verb, id),
         "stack" => of_stack(verb, id, stack),
-        "node" if ["node", "nodes"].contains(&id) => one(Named::Nodes),
+        "node" if ["node", "nodes", "names"].contains(&id) => one(Named::Nodes),
         "simulate" if ["kill", "drain"].contains(&id) => one(Named::Nodes),
         "exec" if id == "task" => Want::Live(Kind::ServicesAndTasks),
         "why" | "top" if id == "wanted" => Want::Live(Kind::All),

@@ -1,6 +1,7 @@
 //! Whether what was read fits together, and whether every key is one we know: all that can be said offline, before
 //! anything is touched. What a key means is in `keys`, the one table.
 
+mod adjust;
 mod names;
 mod paths;
 mod ports;
@@ -11,6 +12,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
 
 use shoal_proto::limits::TRANSACTION_OBJECTS_MAX;
+use shoal_proto::stack::StackSpec;
+use shoal_proto::validate;
 
 use super::finding::{Finding, Findings};
 use super::keys::{self, Verdict};
@@ -86,14 +89,32 @@ fn walk(node: &Node, pattern: &str, path: Path<'_>, findings: &mut Findings) {
 }
 
 /// Checks what spans keys, services and objects. `stack` is the stack's name, for the length of full names.
-pub fn model(model: &Model, stack: &str, findings: &mut Findings) {
+pub fn model(model: &mut Model, stack: &str, findings: &mut Findings) {
     if is_too_large(model, findings) {
         return;
     }
+    adjust::apply(model, findings);
     names::check(model, stack, findings);
     services::check(model, findings);
     ports::check(model, findings);
     paths::check(model, findings);
+}
+
+/// Runs the checks that a manager makes without looking at the cluster. `spec` is the converted model.
+pub fn specs(model: &Model, spec: &StackSpec, findings: &mut Findings) {
+    for ((name, service), spec) in model.services.iter().zip(&spec.services) {
+        if let Err(message) = validate::as_request(spec) {
+            findings.push(Finding::error(format!("services.{name}"), message).at(service.place));
+        }
+    }
+    // An existing stack may be larger, because only what a deploy changes counts.
+    let objects = 2 * spec.services.len() + spec.networks.len() + spec.secrets.len() + spec.configs.len() + 1;
+    if objects > TRANSACTION_OBJECTS_MAX {
+        findings.push(Finding::warning("services", format!(
+            "a first deploy changes {objects} objects, and the limit is {TRANSACTION_OBJECTS_MAX}: a service counts as two, and a \
+             network, secret, config or shipped file as one. Deploy the stack in parts with --only"
+        )));
+    }
 }
 
 /// Whether the stack has more objects than one transaction makes. They are not held against each other then.

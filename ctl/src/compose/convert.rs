@@ -60,6 +60,35 @@ pub struct Converted {
     pub external_configs: Vec<String>,
     /// Volumes it expects to find on a node.
     pub external_volumes: Vec<String>,
+    /// Shipped directories that may be meant for data.
+    pub writable_directories: Vec<WritableDirectory>,
+}
+
+/// A directory of this machine that a service mounts without `:ro`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WritableDirectory {
+    /// The service's full name.
+    pub service: String,
+    /// The path as written.
+    pub source: String,
+    /// The path in the container.
+    pub target: String,
+}
+
+impl WritableDirectory {
+    /// The error for an image that declares a volume at the target.
+    #[must_use]
+    pub fn refusal(&self) -> String {
+        let Self {
+            service,
+            source,
+            target,
+        } = self;
+        let advice = super::read::volume_advice(source, target);
+        format!(
+            "the image of {service} keeps data in {target}, but nodes get only a read-only copy of {source}; add :ro if that is enough. {advice}"
+        )
+    }
 }
 
 /// Turns a model into specs under a stack's name.
@@ -89,6 +118,7 @@ pub fn convert(model: &Model, stack: &str) -> Converted {
     (out.spec.configs, out.external_configs) = names.contents(&model.configs, &mut blobs);
     names.local_files(&mut out.spec, &mut blobs);
     out.external_volumes = names.external_volumes();
+    out.writable_directories = names.writable_directories();
     out.blobs = blobs
         .into_iter()
         .map(|(digest, bytes)| Blob { digest, bytes })
@@ -328,6 +358,12 @@ impl Names<'_> {
                 subpath: subpath.clone(),
             },
             MountSource::File(_) => return None,
+            // Hides what the image has there. The files are mounted into it.
+            MountSource::Directory(_) => MountKind::Tmpfs {
+                size_bytes: 0,
+                mode: 0o755,
+                options: String::new(),
+            },
             MountSource::Tmpfs {
                 size_bytes,
                 mode,
@@ -368,7 +404,7 @@ impl Names<'_> {
         };
         Some(Mount {
             destination: mount.target.clone(),
-            read_only: mount.read_only,
+            read_only: mount.read_only || matches!(mount.source, MountSource::Directory(_)),
             kind,
         })
     }

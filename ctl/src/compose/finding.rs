@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use super::source::Place;
 
-/// More findings than this are counted and not kept.
+/// More findings of one level than this are counted and not kept.
 pub const MAX_FINDINGS: usize = 500;
 
 /// How much a finding matters.
@@ -84,6 +84,7 @@ pub struct Findings {
     list: Vec<Finding>,
     seen: HashSet<(Option<Place>, String)>,
     dropped: usize,
+    errors: usize,
     /// Values that could not be made out; what follows from that is not said again.
     broken: HashSet<Place>,
 }
@@ -101,10 +102,10 @@ impl Findings {
         self.broken.insert(place);
     }
 
-    /// Whether further ones are only counted.
+    /// Whether further errors are only counted.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.list.len() >= MAX_FINDINGS
+        self.errors >= MAX_FINDINGS
     }
 
     /// Takes one in. The same message at the same place (an anchor used many times) counts once.
@@ -115,10 +116,11 @@ impl Findings {
         if finding.place.is_some() && !self.seen.insert((finding.place, finding.message.clone())) {
             return;
         }
-        if self.list.len() >= MAX_FINDINGS {
+        if self.count(finding.level) >= MAX_FINDINGS {
             self.dropped += 1;
             return;
         }
+        self.errors += usize::from(finding.level == Level::Error);
         self.list.push(finding);
     }
 
@@ -127,12 +129,13 @@ impl Findings {
         for finding in &mut self.list {
             finding.level = Level::Error;
         }
+        self.errors = self.list.len();
     }
 
     /// Whether nothing stands in the way of deploying.
     #[must_use]
     pub fn can_deploy(&self) -> bool {
-        self.dropped == 0 && self.list.iter().all(|finding| finding.level == Level::Warning)
+        self.errors == 0
     }
 
     /// The findings in the order of files, lines and columns; those without a place first.
@@ -146,7 +149,10 @@ impl Findings {
     /// How many there are of a level.
     #[must_use]
     pub fn count(&self, level: Level) -> usize {
-        self.list.iter().filter(|finding| finding.level == level).count()
+        match level {
+            Level::Error => self.errors,
+            Level::Warning => self.list.len() - self.errors,
+        }
     }
 
     /// How many were beyond [`MAX_FINDINGS`].

@@ -25,23 +25,23 @@ pub enum Verdict {
 
 use Verdict::{ByValue, Honoured, NoEffect, Refused, Warned};
 
-const NOT_LINUX: &str = "works on Windows only, and Shoal's nodes run Linux";
+const NOT_LINUX: &str = "is ignored: it works on Windows only";
 const OF_THE_HOST: &str = "host and private are honoured; those of another service or container are refused, for it may be on \
                            another node";
 const NOT_ON_CGROUP2: &str =
     "passed on; an Engine on a kernel with version 2 of control groups has no such setting and leaves it out";
 const REAL_TIME: &str = "kernels with version 2 of control groups cannot do it; use \
                          deploy.resources.limits.cpus and deploy.resources.reservations.cpus";
-const ONE_MAC: &str =
-    "the tasks of a service would have one address, also while one replaces another; each gets its own";
-const FIXED_ADDRESS: &str = "addresses are given out by the cluster; use the service's name instead";
+const ONE_MAC: &str = "is ignored, as in Swarm: each task gets its own address";
+const FIXED_ADDRESS: &str =
+    "is ignored, as in Swarm: the cluster gives out addresses, so use the service's name";
 const INIT: &str = "make it a step of the image's entrypoint, or a service of its own that this one waits for: depends_on \
                     with condition service_completed_successfully";
 const PLUGIN: &str =
     "drivers outside the cluster are not supported; use file:, environment: or external: true";
 const OLD_NAME: &str = "is the old spelling; write name: beside external: true";
-const MOUNTS: &str = "volumes and absolute paths of the nodes are honoured, a small file of this machine is taken along as \
-                      a config, a directory of it is refused";
+const MOUNTS: &str = "volumes and absolute paths of the nodes are honoured; a file or directory of this machine is shipped \
+                      read-only, as configs";
 
 /// Every key, with `*` for a name of the user's and `[]` for an item of a list. A key without children here takes any
 /// value that its reader accepts.
@@ -106,8 +106,8 @@ const KEYS: &[(&str, Verdict)] = &[
         "services.*.container_name",
         Warned("containers are named by the cluster; the name is kept as a network alias"),
     ),
-    ("services.*.cpu_count", Refused(NOT_LINUX)),
-    ("services.*.cpu_percent", Refused(NOT_LINUX)),
+    ("services.*.cpu_count", Warned(NOT_LINUX)),
+    ("services.*.cpu_percent", Warned(NOT_LINUX)),
     (
         "services.*.cpu_period",
         ByValue("the time of which cpu_quota is a share; without one warned about"),
@@ -124,7 +124,7 @@ const KEYS: &[(&str, Verdict)] = &[
         Warned("counts as deploy.resources.limits.cpus"),
     ),
     ("services.*.cpuset", Honoured),
-    ("services.*.credential_spec", Refused(NOT_LINUX)),
+    ("services.*.credential_spec", Warned(NOT_LINUX)),
     ("services.*.depends_on", Honoured),
     ("services.*.depends_on.*", Honoured),
     (
@@ -264,7 +264,7 @@ const KEYS: &[(&str, Verdict)] = &[
     ("services.*.extends.service", Honoured),
     (
         "services.*.external_links",
-        Refused("put both services on one external network instead"),
+        Warned("is ignored, as in Swarm; put both services on one external network instead"),
     ),
     ("services.*.extra_hosts", Honoured),
     ("services.*.gpus", Honoured),
@@ -291,7 +291,7 @@ const KEYS: &[(&str, Verdict)] = &[
             "none, private, shareable and host are honoured; those of another service or container are refused",
         ),
     ),
-    ("services.*.isolation", Refused(NOT_LINUX)),
+    ("services.*.isolation", Warned(NOT_LINUX)),
     ("services.*.label_file", Honoured),
     ("services.*.labels", Honoured),
     (
@@ -303,7 +303,7 @@ const KEYS: &[(&str, Verdict)] = &[
     ("services.*.logging", Honoured),
     ("services.*.logging.driver", Honoured),
     ("services.*.logging.options", Honoured),
-    ("services.*.mac_address", Refused(ONE_MAC)),
+    ("services.*.mac_address", Warned(ONE_MAC)),
     (
         "services.*.mem_limit",
         Warned("counts as deploy.resources.limits.memory"),
@@ -320,7 +320,9 @@ const KEYS: &[(&str, Verdict)] = &[
     ),
     (
         "services.*.network_mode",
-        ByValue("host and none are honoured, bridge and default warned about, others refused"),
+        ByValue(
+            "host and none are honoured, that of another service or container is refused, others are ignored",
+        ),
     ),
     ("services.*.networks", Honoured),
     ("services.*.networks.*", Honoured),
@@ -331,10 +333,10 @@ const KEYS: &[(&str, Verdict)] = &[
         Warned("the way out is chosen by the cluster"),
     ),
     ("services.*.networks.*.interface_name", Honoured),
-    ("services.*.networks.*.ipv4_address", Refused(FIXED_ADDRESS)),
-    ("services.*.networks.*.ipv6_address", Refused(FIXED_ADDRESS)),
-    ("services.*.networks.*.link_local_ips", Refused(FIXED_ADDRESS)),
-    ("services.*.networks.*.mac_address", Refused(ONE_MAC)),
+    ("services.*.networks.*.ipv4_address", Warned(FIXED_ADDRESS)),
+    ("services.*.networks.*.ipv6_address", Warned(FIXED_ADDRESS)),
+    ("services.*.networks.*.link_local_ips", Warned(FIXED_ADDRESS)),
+    ("services.*.networks.*.mac_address", Warned(ONE_MAC)),
     (
         "services.*.networks.*.priority",
         Warned("networks are joined in the order of their names"),

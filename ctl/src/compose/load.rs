@@ -10,11 +10,12 @@ use super::finding::{Finding, Findings};
 use super::interpolate::Unset;
 use super::model::Model;
 use super::project::{self, Project, same_file};
-use super::relocate::relocate;
+use super::relocate::{each, relocate};
 use super::run::{Outside, Run, Variables};
 use super::source::Sources;
 use super::tree::{Entry, Node, Value};
-use super::{check, read, usual};
+use super::unset::{self, UnsetUse};
+use super::{check, convert, read, usual};
 
 /// The variable that holds the stack's name: obeyed where the caller sets it, and there for every file.
 const STACK_NAME: &str = "COMPOSE_PROJECT_NAME";
@@ -77,6 +78,8 @@ pub struct Loaded {
     pub builds: BTreeMap<String, Build>,
     /// Environment files that were read.
     pub env_files: Vec<String>,
+    /// Where active services use variables that are not set.
+    pub unset: Vec<UnsetUse>,
     /// Warnings, with the texts.
     pub report: Report,
 }
@@ -87,6 +90,9 @@ impl Loaded {
     pub fn as_file(&self) -> Node {
         let mut tree = self.tree.clone();
         relocate(&mut tree, &self.folder, FilePath::new(""));
+        each(&mut tree, "services")
+            .flat_map(|service| each(service, "depends_on"))
+            .for_each(name_condition);
         let place = tree.place;
         if let Value::Map(map) = &mut tree.value {
             map.remove("name");
@@ -98,6 +104,23 @@ impl Loaded {
             map.entries.insert(0, name);
         }
         tree
+    }
+}
+
+/// Compose requires a condition in the long form of a dependency.
+fn name_condition(dependency: &mut Node) {
+    let place = dependency.place;
+    if dependency.is_null() {
+        *dependency = Node::map_at(place, Vec::new());
+    }
+    if let Value::Map(details) = &mut dependency.value
+        && details.get("condition").is_none()
+    {
+        details.entries.push(Entry {
+            key: "condition".to_owned(),
+            place,
+            value: Node::text_at(place, "service_started"),
+        });
     }
 }
 
@@ -132,7 +155,9 @@ fn load_into(options: &Options, report: &mut Report) -> Option<Loaded> {
         findings.push(finding);
         return None;
     }
-    check::every_key(&tree, findings);
+    let profiles = profiles(options, &variables);
+    let active = without_inactive(tree.clone(), &profiles);
+    check::every_key(&active, findings);
     let mut reader = read::Reader {
         findings: &mut *findings,
         sources,
@@ -142,16 +167,21 @@ fn load_into(options: &Options, report: &mut Report) -> Option<Loaded> {
         env_files: read::EnvFiles::default(),
         base: &base,
         images: options.images,
-        profiles: &profiles(options, &variables),
+        profiles: &profiles,
     };
-    let mut model = read::model(&tree, &mut reader);
+    let mut model = read::model(&active, &mut reader);
     let mut builds = read::builds(&tree, &mut reader);
+    let unset = unset::find(&active, &reader);
     let stack = stack_name(&variables, &model, findings);
     if options.images == Images::Built {
         builds = build::named(&mut model, builds, &stack, findings);
     }
-    check::model(&model, &stack, findings);
+    check::model(&mut model, &stack, findings);
+    if findings.can_deploy() {
+        check::specs(&model, &convert(&model, &stack).spec, findings);
+    }
     Some(Loaded {
+        unset,
         builds,
         model,
         stack,
@@ -173,6 +203,24 @@ fn profiles(options: &Options, variables: &Variables) -> Vec<String> {
         .cloned()
         .chain(from_env.map(str::to_owned))
         .collect()
+}
+
+/// The tree with only `profiles:` left of each inactive service, so that nothing else of it is judged.
+fn without_inactive(mut tree: Node, active: &[String]) -> Node {
+    for service in each(&mut tree, "services") {
+        let Value::Map(body) = &mut service.value else {
+            continue;
+        };
+        let items = body.get("profiles").and_then(Node::as_list).unwrap_or_default();
+        let profiles: Vec<String> = items
+            .iter()
+            .filter_map(|item| Some(item.as_scalar()?.text.clone()))
+            .collect();
+        if !read::is_active(&profiles, active) {
+            body.entries.retain(|entry| entry.key == "profiles");
+        }
+    }
+    tree
 }
 
 /// What is read, and what it may use.

@@ -16,6 +16,7 @@ pub mod fragment;
 pub mod include;
 pub mod interpolate;
 pub mod keys;
+mod layout;
 pub mod load;
 pub mod merge;
 pub mod model;
@@ -29,6 +30,7 @@ pub mod run;
 pub mod short;
 pub mod source;
 pub mod tree;
+pub mod unset;
 mod usual;
 pub mod yaml_help;
 

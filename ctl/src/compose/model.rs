@@ -215,6 +215,8 @@ pub enum MountSource {
     },
     /// A file of this machine that is taken along.
     File(LocalFile),
+    /// A directory of this machine that is shipped file by file.
+    Directory(LocalDirectory),
     /// Memory.
     Tmpfs {
         /// Bytes; zero means no bound of its own.
@@ -224,6 +226,15 @@ pub enum MountSource {
         /// Further options, such as `uid=1000,exec`.
         options: String,
     },
+}
+
+/// A directory of this machine that a mount names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalDirectory {
+    /// Its path as written.
+    pub source: String,
+    /// Its files, by their paths relative to it.
+    pub files: BTreeMap<String, LocalFile>,
 }
 
 /// A file of this machine that a mount names.

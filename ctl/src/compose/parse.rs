@@ -1,7 +1,7 @@
 //! Text → tree, with every key's place, within limits. Decides nothing about Compose: only what the YAML says, and what
-//! YAML must not say here (several documents, tabs as indentation, repeated keys, aliases that never end).
+//! YAML must not say here (tabs as indentation, repeated keys, aliases that never end).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Span, Tag as YamlTag};
 
@@ -9,44 +9,84 @@ use super::finding::{Finding, Findings};
 use super::fragment;
 use super::source::{FileId, Place, Sources};
 use super::tree::{Entry, Map, Node, Scalar, Style, Tag, Value};
-use super::yaml_help;
+use super::{layout, yaml_help};
 
 /// Deepest nesting, aliases written out.
 pub const MAX_DEPTH: usize = 64;
 /// Most values in one file, aliases written out.
 pub const MAX_NODES: usize = 200_000;
+/// Most documents in one file.
+const MAX_DOCUMENTS: usize = 100;
+/// Most bytes of text in one file, aliases written out.
+pub const MAX_TEXT_BYTES: usize = 16 * 1024 * 1024;
 
-/// Reads one file. `None` when there is no tree to go on with; what is wrong is in `findings` either way.
+/// Reads a file of one document. `None` when there is no tree to go on with; what is wrong is in `findings` either way.
 pub fn parse(sources: &Sources, file: FileId, findings: &mut Findings) -> Option<Node> {
-    let text = &sources.get(file).text;
-    if let Some(finding) = yaml_help::unreadable(text, file) {
-        findings.push(finding);
-        return None;
-    }
-    let mut builder = Builder::new(file);
-    let outcome = builder.run(text.strip_prefix('\u{feff}').unwrap_or(text));
-    let tab = yaml_help::tab_indentation(text, file, &builder.multiline);
-    let tree = match (outcome, tab) {
-        (Err(finding), Some(tab)) if line_of(&tab) <= line_of(&finding) + 1 => return refuse(findings, tab),
-        (Err(finding), _) => return refuse(findings, yaml_help::explain(finding, text)),
-        (Ok(_), Some(tab)) => return refuse(findings, tab),
-        (Ok(None), None) => return refuse(findings, yaml_help::empty(file)),
-        (Ok(tree), None) => tree,
+    let mut documents = documents(sources, file, findings).into_iter();
+    let first = documents.next()?;
+    let Some(second) = documents.next() else {
+        return Some(first);
     };
-    for finding in builder.repeated {
-        findings.push(finding);
+    findings.push(
+        Finding::error(
+            "",
+            "a second YAML document begins here; this file must have only one",
+        )
+        .at(second.place),
+    );
+    None
+}
+
+/// Reads the documents of a file, except empty ones. There are none if the file is not valid.
+pub fn documents(sources: &Sources, file: FileId, findings: &mut Findings) -> Vec<Node> {
+    let text = &sources.get(file).text;
+    let built = yaml_help::unreadable(text, file)
+        .map_or(Ok(()), Err)
+        .and_then(|()| {
+            let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+            build(text, Builder::new(file, BTreeMap::new())).or_else(|finding| match layout::indent(text) {
+                // A later problem is the one that Docker would report.
+                Some(indented) => {
+                    build(&indented.text, Builder::new(file, indented.added)).map_err(|later| {
+                        if line_of(&later) > line_of(&finding) {
+                            later
+                        } else {
+                            finding
+                        }
+                    })
+                }
+                None => Err(finding),
+            })
+        });
+    match built {
+        Ok(builder) => {
+            builder
+                .repeated
+                .into_iter()
+                .for_each(|finding| findings.push(finding));
+            builder.documents
+        }
+        Err(finding) => {
+            findings.push(yaml_help::explain(finding, text));
+            Vec::new()
+        }
     }
-    tree
+}
+
+fn build(text: &str, mut builder: Builder) -> Result<Builder, Finding> {
+    let outcome = builder.run(text);
+    let tab = yaml_help::tab_indentation(text, builder.file, &builder.multiline, &builder.added);
+    match (outcome, tab) {
+        (Err(finding), Some(tab)) if line_of(&tab) <= line_of(&finding) + 1 => Err(tab),
+        (Err(finding), _) | (Ok(()), Some(finding)) => Err(finding),
+        (Ok(()), None) if builder.documents.is_empty() => Err(yaml_help::empty(builder.file)),
+        (Ok(()), None) => Ok(builder),
+    }
 }
 
 /// The parser complains about a bad line when it meets the next one, or already in the one before.
 fn line_of(finding: &Finding) -> usize {
     finding.place.map_or(0, |place| place.line)
-}
-
-fn refuse(findings: &mut Findings, finding: Finding) -> Option<Node> {
-    findings.push(finding);
-    None
 }
 
 /// An anchored value, with what writing it out costs.
@@ -82,29 +122,32 @@ struct Builder {
     file: FileId,
     open: Vec<Open>,
     anchors: HashMap<usize, Anchor>,
-    root: Option<Node>,
-    documents: usize,
+    documents: Vec<Node>,
     nodes: usize,
+    bytes: usize,
+    /// The spaces that were put before lines, by line number.
+    added: BTreeMap<usize, usize>,
     repeated: Vec<Finding>,
     /// First and last line of each block or quoted text that spans lines; tabs in them are content.
     multiline: Vec<(usize, usize)>,
 }
 
 impl Builder {
-    fn new(file: FileId) -> Self {
+    fn new(file: FileId, added: BTreeMap<usize, usize>) -> Self {
         Self {
             file,
             open: Vec::new(),
             anchors: HashMap::new(),
-            root: None,
-            documents: 0,
+            documents: Vec::new(),
+            added,
+            bytes: 0,
             nodes: 0,
             repeated: Vec::new(),
             multiline: Vec::new(),
         }
     }
 
-    fn run(&mut self, text: &str) -> Result<Option<Node>, Finding> {
+    fn run(&mut self, text: &str) -> Result<(), Finding> {
         let mut parser = Parser::new_from_str(text);
         while let Some(event) = parser.next_event() {
             let (event, span) = event.map_err(|error| {
@@ -117,14 +160,17 @@ impl Builder {
             })?;
             self.on_event(event, span)?;
         }
-        Ok(self.root.take())
+        Ok(())
     }
 
     fn on_event(&mut self, event: Event<'_>, span: Span) -> Result<(), Finding> {
         let place = self.span_place(span);
         match event {
-            Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => Ok(()),
-            Event::DocumentStart(_) => self.start_document(place),
+            Event::Nothing
+            | Event::StreamStart
+            | Event::StreamEnd
+            | Event::DocumentStart(_)
+            | Event::DocumentEnd => Ok(()),
             Event::SequenceStart(anchor, tag) => {
                 self.start(place, anchor, tag.as_deref(), Inside::List(Vec::new()))
             }
@@ -141,7 +187,7 @@ impl Builder {
             Event::Alias(id) => self.alias(id, place),
             Event::Scalar(text, style, anchor, tag) => {
                 self.note_lines(style, span);
-                self.count(1, place)?;
+                self.count(1, text.len(), place)?;
                 let node = scalar(place, text.into_owned(), style, tag.as_deref())?;
                 self.finish(node, anchor, 1, 1)
             }
@@ -163,16 +209,6 @@ impl Builder {
         }
     }
 
-    fn start_document(&mut self, place: Place) -> Result<(), Finding> {
-        self.documents += 1;
-        if self.documents == 1 {
-            return Ok(());
-        }
-        let message = "a second YAML document begins here; write each document to a file of its own and pass them \
-                       all with -c";
-        Err(Finding::error("", message).at(place))
-    }
-
     fn start(
         &mut self,
         place: Place,
@@ -183,7 +219,7 @@ impl Builder {
         if self.open.len() >= MAX_DEPTH {
             return Err(too_deep(place));
         }
-        self.count(1, place)?;
+        self.count(1, 0, place)?;
         let tag = read_tag(place, tag)?.0;
         self.open.push(Open {
             place,
@@ -216,31 +252,33 @@ impl Builder {
         let Some(anchor) = self.anchors.get(&id) else {
             return Err(Finding::error("", "this alias stands inside the value it repeats").at(place));
         };
-        let (node, nodes, height) = (&anchor.node, anchor.nodes, anchor.height);
+        let (nodes, bytes, height) = (anchor.nodes, anchor.node.text_bytes(), anchor.height);
         if self.open.len() + height > MAX_DEPTH {
             return Err(too_deep(place));
         }
         // Copied only when it is known to fit.
-        let node = (self.nodes + nodes <= MAX_NODES).then(|| node.clone());
-        self.count(nodes, place)?;
-        let node = node.expect("the count above refuses what does not fit");
-        self.finish(node, 0, nodes, height)
+        self.count(nodes, bytes, place)?;
+        self.finish(self.anchors[&id].node.clone(), 0, nodes, height)
     }
 
-    fn count(&mut self, nodes: usize, place: Place) -> Result<(), Finding> {
+    fn count(&mut self, nodes: usize, bytes: usize, place: Place) -> Result<(), Finding> {
         self.nodes += nodes;
-        if self.nodes > MAX_NODES {
-            let message = format!("more than {MAX_NODES} values once aliases are written out");
-            return Err(Finding::error("", message).at(place));
-        }
-        Ok(())
+        self.bytes += bytes;
+        let excess = if self.nodes > MAX_NODES {
+            format!("{MAX_NODES} values")
+        } else if self.bytes > MAX_TEXT_BYTES {
+            format!("{MAX_TEXT_BYTES} bytes")
+        } else {
+            return Ok(());
+        };
+        Err(Finding::error("", format!("more than {excess} once aliases are written out")).at(place))
     }
 
     /// Hands a complete value to the collection around it.
     fn finish(&mut self, node: Node, anchor: usize, nodes: usize, height: usize) -> Result<(), Finding> {
         if anchor > 0 {
             // The copy that is kept costs memory as well: anchors within anchors add up.
-            self.count(nodes, node.place)?;
+            self.count(nodes, node.text_bytes(), node.place)?;
             self.anchors.insert(
                 anchor,
                 Anchor {
@@ -276,7 +314,12 @@ impl Builder {
 
     fn put(&mut self, node: Node, nodes: usize, height: usize) -> Result<(), Finding> {
         let Some(open) = self.open.last_mut() else {
-            self.root = Some(node);
+            if self.documents.len() >= MAX_DOCUMENTS {
+                return Err(
+                    Finding::error("", format!("more than {MAX_DOCUMENTS} YAML documents")).at(node.place),
+                );
+            }
+            self.documents.extend((!node.is_null()).then_some(node));
             return Ok(());
         };
         open.nodes += nodes;
@@ -326,7 +369,7 @@ impl Builder {
         Place {
             file: self.file,
             line: line.max(1),
-            column: column + 1,
+            column: column.saturating_sub(self.added.get(&line).copied().unwrap_or(0)) + 1,
             width: width.max(1),
         }
     }

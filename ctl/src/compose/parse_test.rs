@@ -106,8 +106,8 @@ fn a_repeated_key_names_both_places() {
 }
 
 #[test]
-fn several_documents_are_refused() {
-    assert!(refused("a: 1\n---\nb: 2\n").starts_with("c.yml:2:1: a second YAML document"));
+fn a_file_that_is_extended_has_one_document() {
+    assert!(refused("a: 1\n---\nb: 2\n").starts_with("c.yml:3:1: a second YAML document"));
     let (tree, shown) = read("---\na: 1\n");
     assert!(tree.is_some() && shown.is_empty());
 }
@@ -166,7 +166,7 @@ fn limits_hold() {
     assert!(refused(&" ".repeat(MAX_FILE_BYTES + 1)).contains("the limit is"));
     assert!(refused("").contains("empty"));
     assert!(refused("# only a comment\n").contains("empty"));
-    assert!(read("---\n").0.is_some_and(|tree| tree.is_null()));
+    assert!(refused("---\n").contains("the file is empty"));
     assert!(refused("a: \u{0}\n").contains("U+0000"));
 }
 
@@ -206,4 +206,35 @@ proptest! {
             prop_assert_eq!(&line[entry.place.column - 1..][..entry.place.width], entry.key.as_str());
         }
     }
+}
+
+#[test]
+fn indentation_is_free_inside_brackets_and_quotes() {
+    let wanted = read("a:\n  b: [x, y z]\n  c: |\n    it's [\n  d: 1\n").0.unwrap();
+    for list in [
+        "[\n    x,\n    y z\n  ]",
+        "[\n  x, # it's ]\n  \"y z\"\n]",
+        "&l [\n\tx,\n\t'y\nz'\n\t]",
+        "\n    [x,\ny z]",
+    ] {
+        let (tree, shown) = read(&format!("a:\n  b: {list}\n  c: |\n    it's [\n  d: 1\n"));
+        assert!(
+            tree.is_some_and(|tree| tree.says_the_same(&wanted)),
+            "{list}: {shown:?}"
+        );
+    }
+    let tree = read("a:\n  b: [\n x\n  ]\n").0.unwrap();
+    assert_eq!(at(&tree, &["a", "b"]).as_list().unwrap()[0].place.column, 2);
+}
+
+#[test]
+fn aliases_of_a_long_text_are_limited_by_their_bytes() {
+    let hundred = |alias: &str| vec![alias; 100].join(",");
+    let text = format!(
+        "a: &a \"{}\"\nb: &b [{}]\nc: [{}]\n",
+        "x".repeat(500_000),
+        hundred("*a"),
+        hundred("*b")
+    );
+    assert!(refused(&text).contains("bytes once aliases are written out"));
 }

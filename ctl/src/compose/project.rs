@@ -40,22 +40,29 @@ pub(super) fn tree(run: &mut Run<'_>, project: &Project, files: &[Input]) -> Opt
 
 /// The files that can be read.
 pub(super) fn read(run: &mut Run<'_>, files: &[Input]) -> Vec<Written> {
-    files.iter().filter_map(|input| one(run, input)).collect()
+    files.iter().flat_map(|input| documents(run, input)).collect()
 }
 
-fn one(run: &mut Run<'_>, input: &Input) -> Option<Written> {
+/// The documents of one file are merged like files.
+fn documents(run: &mut Run<'_>, input: &Input) -> Vec<Written> {
     let (file, path) = match input {
         Input::File(path) => match run.open(path) {
             Ok(file) => (file, Some(same_file(path))),
             Err(message) => {
                 run.findings.push(Finding::error("", message));
-                return None;
+                return Vec::new();
             }
         },
         Input::Text(name, text) => (run.sources.add(name, text), None),
     };
-    let tree = run.tree(file)?;
-    Some(Written { file, path, tree })
+    run.trees(file)
+        .into_iter()
+        .map(|tree| Written {
+            file,
+            path: path.clone(),
+            tree,
+        })
+        .collect()
 }
 
 /// The `name:` of the last file that has one.

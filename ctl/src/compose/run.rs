@@ -15,6 +15,8 @@ use super::{bounded, parse};
 pub const MAX_FILES: usize = 100;
 /// Most values in all files of one run together, with everything written out that one takes from another.
 pub const MAX_VALUES: usize = 400_000;
+/// Most bytes of text in those values.
+const MAX_BYTES: usize = 2 * parse::MAX_TEXT_BYTES;
 
 /// Variables by name.
 pub type Variables = BTreeMap<String, String>;
@@ -41,6 +43,7 @@ pub(super) struct Run<'a> {
     pub(super) scopes: Scopes,
     files: usize,
     values: usize,
+    bytes: usize,
 }
 
 impl<'a> Run<'a> {
@@ -53,6 +56,7 @@ impl<'a> Run<'a> {
             scopes: Scopes::new(),
             files: 0,
             values: 0,
+            bytes: 0,
         }
     }
 
@@ -98,6 +102,19 @@ impl<'a> Run<'a> {
     /// The tree of a Compose file; none when there is nothing to go on with.
     pub(super) fn tree(&mut self, file: FileId) -> Option<Node> {
         let tree = parse::parse(self.sources, file, self.findings)?;
+        self.accept(tree)
+    }
+
+    /// As [`Run::tree`], for each document of a file.
+    pub(super) fn trees(&mut self, file: FileId) -> Vec<Node> {
+        let documents = parse::documents(self.sources, file, self.findings);
+        documents
+            .into_iter()
+            .filter_map(|tree| self.accept(tree))
+            .collect()
+    }
+
+    fn accept(&mut self, tree: Node) -> Option<Node> {
         if tree.as_map().is_none() {
             let message = format!("expected a mapping with services:, found {}", tree.shape());
             self.findings.push(Finding::error("", message).at(tree.place));
@@ -108,16 +125,22 @@ impl<'a> Run<'a> {
 
     /// Whether all files together have too many values to go on.
     pub(super) fn is_full(&self) -> bool {
-        self.values > MAX_VALUES
+        self.values > MAX_VALUES || self.bytes > MAX_BYTES
     }
 
     /// Counts the values of a tree; false when all files together have too many.
     pub(super) fn count(&mut self, tree: &Node) -> bool {
-        let before = self.values;
+        let was_full = self.is_full();
         self.values += tree.size();
-        let fits = self.values <= MAX_VALUES;
-        if !fits && before <= MAX_VALUES {
-            let message = format!("more than {MAX_VALUES} values in all files together");
+        self.bytes += tree.text_bytes();
+        let fits = !self.is_full();
+        if !fits && !was_full {
+            let excess = if self.values > MAX_VALUES {
+                format!("{MAX_VALUES} values")
+            } else {
+                format!("{MAX_BYTES} bytes")
+            };
+            let message = format!("more than {excess} in all files together");
             self.findings.push(Finding::error("", message).at(tree.place));
         }
         fits

@@ -201,6 +201,20 @@ impl Node {
         below + 1
     }
 
+    /// The bytes of all its keys and scalars.
+    #[must_use]
+    pub fn text_bytes(&self) -> usize {
+        match &self.value {
+            Value::Scalar(scalar) => scalar.text.len(),
+            Value::List(items) => items.iter().map(Self::text_bytes).sum(),
+            Value::Map(map) => map
+                .entries
+                .iter()
+                .map(|entry| entry.key.len() + entry.value.text_bytes())
+                .sum(),
+        }
+    }
+
     /// Whether both mean the same, wherever they stand and in whatever order their keys are.
     #[must_use]
     pub fn says_the_same(&self, other: &Self) -> bool {

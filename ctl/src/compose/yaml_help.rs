@@ -1,6 +1,8 @@
 //! Plain words for the ways a YAML file breaks before it is a tree: binary, tabs, a forgotten blank. Guesses only what
 //! the text shows.
 
+use std::collections::BTreeMap;
+
 use super::finding::Finding;
 use super::source::{FileId, MAX_FILE_BYTES, Place};
 
@@ -54,16 +56,21 @@ pub fn empty(file: FileId) -> Finding {
     Finding::error("", "the file is empty; expected a mapping with services:").at(start)
 }
 
-/// The first line that is indented with a tab, unless it lies in a block or quoted text, where tabs are content.
+/// The first line that is indented with a tab, unless it lies in brackets, a block or a quoted text.
 #[must_use]
-pub fn tab_indentation(text: &str, file: FileId, multiline: &[(usize, usize)]) -> Option<Finding> {
+pub fn tab_indentation(
+    text: &str,
+    file: FileId,
+    multiline: &[(usize, usize)],
+    in_brackets: &BTreeMap<usize, usize>,
+) -> Option<Finding> {
     let mut blocks = multiline.iter().peekable();
     for (number, line) in text.lines().enumerate().map(|(index, line)| (index + 1, line)) {
         while blocks.next_if(|(_, last)| *last < number).is_some() {}
         let content = line.trim_start();
         let indent = &line[..line.len() - content.len()];
         let inside = blocks.peek().is_some_and(|(first, _)| *first < number);
-        if content.is_empty() || content.starts_with('#') || inside {
+        if content.is_empty() || content.starts_with('#') || inside || in_brackets.contains_key(&number) {
             continue;
         }
         if let Some(column) = indent.find('\t') {

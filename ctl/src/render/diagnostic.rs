@@ -1,13 +1,20 @@
-//! Findings as text with the line they are about, and as JSON for machines. Chooses nothing and hides nothing.
+//! Findings as text with the line they are about, and as JSON for machines.
+
+use std::collections::BTreeMap;
 
 use annotate_snippets::{AnnotationKind, Group, Level as Heading, Renderer, Snippet};
 use serde::Serialize;
 
+use super::escape;
 use crate::compose::finding::{Finding, Findings, Level};
 use crate::compose::source::{Place, Sources};
 
 /// Longest line that is shown; of a longer one only the part around the place.
 const MAX_LINE: usize = 200;
+/// So many warnings about one key form a group.
+const GROUP_MIN: usize = 3;
+/// Warnings that a group lists after its first.
+const LISTED_MAX: usize = 10;
 
 /// Whether to colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,12 +25,13 @@ pub enum Style {
     Plain,
 }
 
-/// All findings in their order, each with its place and line, and a count at the end.
+/// All findings in their order, and a count at the end. Of many warnings about one key, only the first shows its line.
 #[must_use]
 pub fn text(sources: &Sources, findings: &Findings, style: Style) -> String {
     let mut out = String::new();
-    for finding in findings.sorted() {
-        out.push_str(&one(sources, finding, style));
+    for group in groups(findings) {
+        out.push_str(&one(sources, group[0], style));
+        out.push_str(&others(sources, &group));
         out.push_str("\n\n");
     }
     let count = |level: Level| match findings.count(level) {
@@ -35,6 +43,54 @@ pub fn text(sources: &Sources, findings: &Findings, style: Style) -> String {
     }
     if findings.dropped() > 0 {
         out.push_str(&format!("{} more are not shown\n", findings.dropped()));
+    }
+    out
+}
+
+/// The key of a finding without names and indexes, such as `services.*.ports`.
+fn kind(finding: &Finding) -> String {
+    let mut parts: Vec<&str> = finding.key.split(['.', '[']).take(3).collect();
+    if let Some(name) = parts.get_mut(1) {
+        *name = "*";
+    }
+    parts.join(".")
+}
+
+/// The findings in order. Warnings of a frequent kind are gathered where the first of them is.
+fn groups(findings: &Findings) -> Vec<Vec<&Finding>> {
+    let mut kinds: BTreeMap<String, Vec<&Finding>> = BTreeMap::new();
+    for finding in findings
+        .sorted()
+        .into_iter()
+        .filter(|finding| finding.level == Level::Warning)
+    {
+        kinds.entry(kind(finding)).or_default().push(finding);
+    }
+    let group = |finding| match kinds.get(&kind(finding)) {
+        Some(group) if finding.level == Level::Warning && group.len() >= GROUP_MIN => {
+            std::ptr::eq(group[0], finding).then(|| group.clone())
+        }
+        _ => Some(vec![finding]),
+    };
+    findings.sorted().into_iter().filter_map(group).collect()
+}
+
+/// One line for each finding of a group after the first.
+fn others(sources: &Sources, group: &[&Finding]) -> String {
+    let mut out = String::new();
+    for finding in group.iter().skip(1).take(LISTED_MAX) {
+        let place = finding
+            .place
+            .map_or_else(|| finding.key.clone(), |place| sources.show(place));
+        out.push_str(&format!(
+            "\n  also {}",
+            escape::line(&format!("{place}: {}", finding.message))
+        ));
+    }
+    if let Some(more @ 1..) = group.len().checked_sub(LISTED_MAX + 1) {
+        out.push_str(&format!(
+            "\n  and {more} more of this kind; `shoal stack check --format json` lists them"
+        ));
     }
     out
 }

@@ -96,3 +96,19 @@ fn machines_get_the_same_in_the_same_order() {
         ("error", Some("c.yml"), Some(1), Some(4))
     );
 }
+
+#[test]
+fn any_number_of_warnings_is_grouped_and_refuses_nothing() {
+    let mut findings = Findings::default();
+    for index in 0..600 {
+        findings.push(Finding::warning(format!("services.s{index}.ports[0]"), "is odd"));
+    }
+    assert!(findings.can_deploy());
+    findings.push(Finding::error("services.z.image", "is missing"));
+    let shown = text(&Sources::default(), &findings, Style::Plain);
+    assert!(!findings.can_deploy() && shown.contains("is missing"), "{shown}");
+    assert!(
+        shown.contains("and 489 more of this kind") && shown.lines().count() < 20,
+        "{shown}"
+    );
+}

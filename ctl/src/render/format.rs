@@ -114,7 +114,7 @@ pub(super) fn columns(template: &Template, items: &[Item]) -> anyhow::Result<Str
     let mut table = Table::new(&head);
     for item in items {
         let line = template.render(&item.data)?;
-        let mut cells: Vec<String> = line.split('\t').map(|cell| cell.replace('\n', " ")).collect();
+        let mut cells: Vec<String> = line.split('\t').map(str::to_owned).collect();
         cells.resize(head.len(), String::new());
         table.row(cells);
     }

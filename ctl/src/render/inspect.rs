@@ -6,14 +6,15 @@ use std::net::Ipv4Addr;
 use serde_json::{Value, json};
 use shoal_proto::content::ContentVersion;
 use shoal_proto::dependency::Dependency;
+use shoal_proto::health::Health;
 use shoal_proto::id::NetworkId;
-use shoal_proto::node::{Node, NodeState};
+use shoal_proto::node::NodeState;
 use shoal_proto::object::{Actor, Meta};
 use shoal_proto::service::{DRAIN_MS, EndpointMode, Mode, ServiceSettings, ServiceSpec};
 use shoal_proto::stack::OnFailure;
 use shoal_proto::update::{Direction, FailureAction, Rollout, RolloutState, UpdateOrder, UpdatePolicy};
 
-use crate::client::{ContentRow, Holds, NetworkRow, ServiceDetail, StackRevisionDetail};
+use crate::client::{ContentRow, Holds, NetworkRow, NodeRow, ServiceDetail, StackRevisionDetail};
 use crate::content_template::DRIVER;
 use crate::render::inspect_template as template;
 pub(crate) use crate::render::inspect_template::{NS, things};
@@ -42,6 +43,12 @@ pub fn time(at: shoal_proto::time::Timestamp) -> String {
     jiff::Timestamp::from_millisecond(ms)
         .map(|t| t.to_string())
         .unwrap_or_default()
+}
+
+/// The health of an object.
+#[must_use]
+pub fn health(health: &Health) -> Value {
+    json!({"State": health.state.as_str(), "Reason": health.reason, "Since": time(health.since)})
 }
 
 fn head(id: String, meta: &Meta) -> Value {
@@ -106,6 +113,7 @@ pub fn service(detail: &ServiceDetail) -> Value {
             "ServiceStatus": {"RunningTasks": detail.row.running, "DesiredTasks": detail.row.desired, "CompletedTasks": detail.row.completed},
             "Revision": {"ID": detail.revision.id.to_string(), "Number": detail.revision.number, "Digest": detail.revision.digest.to_string()},
             "SettingWriters": service.setting_writers,
+            "Health": health(&detail.row.status.health),
         }),
     )
 }
@@ -214,7 +222,8 @@ fn rollout(rollout: &Rollout) -> Value {
 
 /// A node.
 #[must_use]
-pub fn node(node: &Node) -> Value {
+pub fn node(row: &NodeRow) -> Value {
+    let node = &row.node;
     let state = match node.status.state {
         NodeState::Unknown => "unknown",
         NodeState::Ready => "ready",
@@ -232,7 +241,10 @@ pub fn node(node: &Node) -> Value {
             "AgentVersion": d.agent_version,
         })
     });
-    let manager = node.plan.manager.as_ref().map(|m| json!({"Addr": m.addr}));
+    let manager = node.plan.manager.as_ref().map(|planned| {
+    let (leader, reachable) = row.manager.as_ref().map_or((false, false), |seen| (seen.leader, seen.reachable));
+    json!({"Addr": planned.addr, "Leader": leader, "Reachability": if reachable { "reachable" } else { "unreachable" }})
+});
     with(
         head(node.id.to_string(), &node.meta),
         json!({
@@ -246,6 +258,7 @@ pub fn node(node: &Node) -> Value {
                 "Since": time(node.status.since),
             },
             "ManagerStatus": manager,
+            "Health": health(&row.health),
         }),
     )
 }

@@ -157,6 +157,8 @@ mod tests {
             watched_ms: None,
             down_nodes: Default::default(),
             failed: None,
+            is_crashing: false,
+            decision: None,
             slots: vec![slot(1), slot(2)],
             verdict: if running {
                 Verdict::Converged

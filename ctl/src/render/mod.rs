@@ -1,6 +1,7 @@
 //! What the operator sees: tables, data, progress, inspection in Docker's words.
 
 pub mod diagnostic;
+pub mod escape;
 pub mod format;
 pub mod inspect;
 mod inspect_template;
@@ -8,6 +9,8 @@ mod layout;
 pub mod output;
 pub mod plan;
 pub mod ports;
+pub mod pretty;
 pub mod progress;
 pub mod table;
 pub mod template;
+mod zero_values;

@@ -6,9 +6,11 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use serde_json::{Value, json};
 
+use crate::clock;
 use crate::progress::{Progress, SlotLine, WATCHED};
 use crate::render::layout::{Screen, lines};
 use crate::render::output::say;
+use crate::render::table::local_time;
 
 /// Lines remembered of one service.
 const LINES_MAX: usize = 1_000;
@@ -113,7 +115,7 @@ impl Display {
             let told = self.told.entry(progress.id.clone()).or_default();
             match told.is_news(progress, &line) {
                 true if self.loudness == Loudness::Data => drop(say(&format!("{}\n", as_data(progress)))),
-                true => anstream::eprintln!("{line}"),
+                true => self.print(&line),
                 false => {}
             }
         }
@@ -121,13 +123,12 @@ impl Display {
 
     /// Says what is waited for, once it takes long.
     pub fn tell_waiting(&self, services: &[Progress]) {
-        if matches!(self.loudness, Loudness::Quiet | Loudness::Data) {
+        if !self.is_text() {
             return;
         }
         // All slots may be as wanted while others are still to stop.
         for progress in services.iter().filter(|p| p.verdict.is_open()) {
-            let line = format!("still waiting for {}", progress.summary());
-            self.bar.suspend(|| anstream::eprintln!("{line}"));
+            self.print(&format!("still waiting for {}", progress.summary()));
         }
     }
 
@@ -141,11 +142,19 @@ impl Display {
         self.bar.abandon();
     }
 
-    /// Says that it is done, in one word.
-    pub fn tell_done(&self, word: &str) {
-        if !matches!(self.loudness, Loudness::Quiet | Loudness::Data) {
-            anstream::eprintln!("{word}");
-        }
+    /// Prints a line above the live display. In a pipe it begins with the time.
+    pub fn print(&self, line: &str) {
+        let stamp = match self.loudness {
+            Loudness::Live => String::new(),
+            _ => format!("{} ", local_time(clock::now(), "%H:%M:%S")),
+        };
+        self.bar.suspend(|| anstream::eprintln!("{stamp}{line}"));
+    }
+
+    /// Whether progress is shown as text.
+    #[must_use]
+    pub const fn is_text(&self) -> bool {
+        matches!(self.loudness, Loudness::Lines | Loudness::Live)
     }
 }
 
@@ -224,6 +233,8 @@ mod tests {
             watched_ms: None,
             down_nodes: Default::default(),
             failed: None,
+            is_crashing: false,
+            decision: None,
             slots: vec![SlotLine {
                 slot: "web.1".to_owned(),
                 state,

@@ -26,7 +26,8 @@ impl Table {
             self.rows[0].len(),
             "a row has as many cells as the head"
         );
-        self.rows.push(cells);
+        self.rows
+            .push(cells.iter().map(|cell| super::escape::line(cell)).collect());
     }
 
     /// The text, with a line's end after each row.
@@ -59,6 +60,16 @@ impl Table {
 #[must_use]
 pub fn since(at: Timestamp) -> String {
     format!("{} ago", ago(crate::clock::now().ms_since(at)))
+}
+
+/// A time in this machine's time zone, in a format of `strftime`.
+#[must_use]
+pub fn local_time(at: Timestamp, format: &str) -> String {
+    let at =
+        jiff::Timestamp::from_millisecond(i64::try_from(at.as_ms()).unwrap_or(i64::MAX)).unwrap_or_default();
+    at.to_zoned(jiff::tz::TimeZone::system())
+        .strftime(format)
+        .to_string()
 }
 
 /// How long, in one word and a number: `3 minutes`.

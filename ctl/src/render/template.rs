@@ -51,9 +51,15 @@ impl Template {
     /// # Errors
     /// When it has no such field, or a function cannot do what it is asked.
     pub fn render(&self, data: &Json) -> anyhow::Result<String> {
-        let value = from_json(data);
+        let with_zero_values = |_| {
+            let mut filled = data.clone();
+            super::zero_values::fill("", &mut filled);
+            self.parsed.execute_to_string(&from_json(&filled))
+        };
+        // Only as a second attempt, so that `{{json .}}` prints no empty fields.
         self.parsed
-            .execute_to_string(&value)
+            .execute_to_string(&from_json(data))
+            .or_else(with_zero_values)
             .map_err(|error| match error {
                 TemplateError::MissingKey { key } => anyhow!("{}", no_field(&key, data)),
                 TemplateError::UndefinedFunction(name) => {
@@ -268,6 +274,18 @@ mod tests {
         ] {
             assert_eq!(render(text).unwrap(), wanted, "{text}");
         }
+    }
+
+    #[test]
+    fn a_field_of_docker_exists_although_it_is_empty() {
+        let data = json!({"ContainerSpec": {"Image": "x"}});
+        let render = |text| Template::parse(text).unwrap().render(&data);
+        assert_eq!(
+            render("{{range .ContainerSpec.Env}}{{.}}{{end}}{{.ContainerSpec.User}}.").unwrap(),
+            "."
+        );
+        assert_eq!(render("{{json .ContainerSpec}}").unwrap(), "{\"Image\":\"x\"}");
+        assert!(render("{{.ContainerSpec.Evn}}").is_err());
     }
 
     #[test]

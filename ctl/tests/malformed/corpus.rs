@@ -34,10 +34,6 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "services:\n  web: {image: x}\nservices:\n  db: {image: x}\n",
         "given twice",
     ),
-    (
-        "services: {web: {image: x}}\n---\nservices: {db: {image: x}}\n",
-        "second YAML document",
-    ),
     ("services: {web: {image: !secret x}}\n", "unknown tag"),
     ("services: {[a]: {image: x}}\n", "a key must be a single value"),
     ("services: {~: {image: x}}\n", "a key is missing"),
@@ -160,19 +156,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "not a pull policy",
     ),
     (
-        "services: {web: {image: x, restart: maybe}}\n",
-        "is not a restart policy",
-    ),
-    (
-        "services: {web: {image: x, healthcheck: {test: []}}}\n",
-        "begins with NONE, CMD",
-    ),
-    (
         "services: {web: {image: x, healthcheck: {test: [curl]}}}\n",
-        "begins with NONE, CMD",
-    ),
-    (
-        "services: {web: {image: x, healthcheck: {disable: true, test: []}}}\n",
         "begins with NONE, CMD",
     ),
     (
@@ -189,10 +173,6 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "not an address",
     ),
     ("services: {web: {image: x, dns: nowhere}}\n", "not an address"),
-    (
-        "services: {web: {image: x, depends_on: [db]}}\n",
-        "is not declared under services:",
-    ),
     ("services: {web: {image: x, extends: web}}\n", "extends itself"),
     ("services: {web: {image: x, extends: db}}\n", "no service db"),
     (
@@ -235,7 +215,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ),
     (
         "services: {web: {image: x, volumes: ['.:/x']}}\n",
-        "is a directory of this machine",
+        "holds the whole project",
     ),
     (
         "services: {web: {image: x, volumes: ['/a:b']}}\n",
@@ -295,10 +275,6 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "services: {web: {image: x}}\nconfigs: {a: {content: x, environment: Y}}\n",
         "several sources",
     ),
-    (
-        "services: {web: {image: x, configs: [{source: a, mode: 440}]}}\nconfigs: {a: {content: x}}\n",
-        "write 0440",
-    ),
     // deploy.
     ("services: {web: {image: x, deploy: []}}\n", "mapping"),
     (
@@ -340,10 +316,6 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     (
         "services: {web: {image: x, deploy: {update_config: {failure_action: cry}}}}\n",
         "is not an action",
-    ),
-    (
-        "services: {web: {image: x, deploy: {restart_policy: {condition: always}}}}\n",
-        "is not a condition",
     ),
     (
         "services: {web: {image: x, deploy: {endpoint_mode: magic}}}\n",

@@ -53,7 +53,12 @@ pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ),
         ("tabs", "\t".repeat(1_000_000), "empty"),
         ("comments", "# nothing\n".repeat(150_000), "empty"),
-        ("dashes", "---\n".repeat(100_000), "second YAML document"),
+        ("dashes", "---\n".repeat(100_000), "the file is empty"),
+        (
+            "documents",
+            "---\na: 1\n".repeat(100_000),
+            "more than 100 YAML documents",
+        ),
         ("questions", "? ".repeat(50_000), "levels deep"),
         ("brackets", "[]{}".repeat(100_000), "not valid YAML"),
     ];
@@ -90,7 +95,7 @@ fn lists() -> Vec<(&'static str, String, &'static str)> {
         (
             "dependencies",
             long_list("depends_on", 100_000, |n| format!("d{n}")),
-            "is not declared under services:",
+            "is not true or false",
         ),
         ("guesses", guesses(), "is not declared under networks:"),
         ("merged-lists", merged_lists(40_000), "not true or false"),

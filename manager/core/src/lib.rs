@@ -15,7 +15,9 @@ pub mod service;
 pub mod simulate;
 pub mod stack;
 pub mod state;
+pub mod status;
 pub mod step;
+mod text;
 mod vec_map;
 pub mod why;
 

@@ -1,7 +1,8 @@
 //! Bytes of secrets and configs, uploaded before the call that names their digest. They are never logged.
 
 use shoal_core::state::blob::{BLOB_BYTES_MAX, BLOB_CHUNK_BYTES_MAX, Bytes, Chunk};
-use shoal_core::state::{Change, Group, Proposal};
+use shoal_core::state::limit::PROPOSAL_GROUPS_MAX;
+use shoal_core::state::{Change, Group, Guard, Proposal};
 use shoal_proto::digest::Digest;
 use shoal_proto::identity::Caller;
 use shoal_proto::object::Cause;
@@ -21,6 +22,7 @@ pub(super) async fn upload(
         actor: caller.actor(),
         action: "upload".to_owned(),
     };
+    evict_unused(api, digest, bytes.len() as u64, &cause).await?;
     for change in pieces(api, digest, &bytes) {
         let mut group = Group::new();
         group.change(Change::BlobChunk(change));
@@ -32,6 +34,31 @@ pub(super) async fn upload(
     Ok(Response::new(wire::BlobUploaded {
         digest: digest.to_string(),
     }))
+}
+
+/// Deletes the content of removed secrets and configs before its hour is over, if the new content would not fit otherwise.
+async fn evict_unused(api: &Api, digest: Digest, size: u64, cause: &Cause) -> Result<(), Status> {
+    let state = api.inner.machine.state();
+    if state.blob(&digest).is_some() {
+        return Ok(());
+    }
+    for digests in state.blobs_to_evict(size).chunks(PROPOSAL_GROUPS_MAX) {
+        let delete = |digest: &Digest| {
+            let mut group = Group::new();
+            group
+                .guard(Guard::BlobUnused(*digest))
+                .change(Change::BlobDelete(*digest));
+            group
+        };
+        // A blob that has gained a user meanwhile stays, and the upload then reports the limit.
+        api.propose(Proposal::new(
+            api.inner.leader.now(),
+            cause.clone(),
+            digests.iter().map(delete).collect(),
+        ))
+        .await?;
+    }
+    Ok(())
 }
 
 async fn collect(mut chunks: Streaming<wire::BlobChunk>) -> Result<Vec<u8>, Status> {

@@ -178,6 +178,7 @@ fn refused(refusal: &Refusal) -> Status {
         | Refusal::Clock { .. }
         | Refusal::ManagerTooOld { .. }
         | Refusal::NotReconnectable(_)
+        | Refusal::Clone(_)
         | Refusal::FormerManager => Status::failed_precondition(text),
         Refusal::TooMany { .. } => Status::resource_exhausted(text),
     }

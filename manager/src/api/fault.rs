@@ -78,6 +78,18 @@ pub(crate) fn propose(error: &ProposeError) -> Status {
     }
 }
 
+/// Of a request that is refused at once, because the quorum has been lost for longer than an election takes.
+pub(crate) fn quorum_lost(error: &ProposeError) -> Status {
+    let mut status = Status::unavailable(format!(
+        "{error}. Running tasks are not affected. Start the other managers or, if they are lost for good, run \
+         `shoal-manager recover` on a surviving one. `shoal --stale cluster status` shows the last known state"
+    ));
+    status
+        .metadata_mut()
+        .insert(shoal_proto::wire::NO_QUORUM_METADATA, 1.into());
+    status
+}
+
 /// Of a read that cannot be answered here and now.
 pub(crate) fn read(error: &ReadError) -> Status {
     Status::unavailable(error.to_string())

@@ -19,6 +19,8 @@ use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::{Layer, Service, ServiceExt as _};
 
+use super::fault;
+use super::metrics::REQUEST_DURATION;
 use crate::machine::StateMachine;
 use crate::raft::{Dial, Leadership, Manager, RaftHandle};
 
@@ -110,17 +112,22 @@ impl Forwarding {
         Self(shared)
     }
 
-    /// For how long this manager has known of no leader, or had no room for new entries, milliseconds; zero while all
+    /// For how long this manager has had no contact with a leader and a quorum, or had no room for new entries, milliseconds; zero while all
     /// is well.
     pub(super) fn behind_ms(&self) -> u64 {
         let since = *self.0.behind_since.lock().unwrap_or_else(PoisonError::into_inner);
-        since.map_or(0, |since| {
-            u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
-        })
+        let behind = since
+            .map(|since| since.elapsed())
+            .unwrap_or_default()
+            .max(self.0.raft.isolation());
+        u64::try_from(behind.as_millis()).unwrap_or(u64::MAX)
     }
 
     /// The leader, if it is another manager; waits a moment for one.
     async fn elsewhere(&self) -> Result<Option<Manager>, Status> {
+        if self.0.raft.is_quorum_lost() {
+            return Err(fault::quorum_lost(&self.0.raft.no_quorum()));
+        }
         let mut leadership = self.0.raft.leadership();
         let known = leadership.wait_for(|now| now.am_leader() || now.leader.is_some());
         match tokio::time::timeout(LEADER_WAIT, known).await {
@@ -310,6 +317,15 @@ where
             return Box::pin(inner.call(request));
         }
         let forwarding = self.forwarding.clone();
+        // The call table has checked the path, so the label has a bounded set of values.
+        let method = request
+            .uri()
+            .path()
+            .rsplit('/')
+            .next()
+            .unwrap_or_default()
+            .to_owned();
+        let began = Instant::now();
         Box::pin(async move {
             let mut answer = match route(&forwarding, rule, request).await {
                 Ok(Route::Here(request)) => inner.call(request).await?,
@@ -317,6 +333,7 @@ where
                 Err(status) => status.into_http(),
             };
             forwarding.add_metadata(&mut answer);
+            metrics::histogram!(REQUEST_DURATION, "method" => method).record(began.elapsed());
             Ok(answer)
         })
     }

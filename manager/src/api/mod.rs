@@ -12,6 +12,9 @@ mod fault;
 mod filters;
 mod forward;
 mod logs;
+mod managers;
+pub mod metrics;
+mod notices;
 mod read;
 mod refs;
 mod watch;
@@ -102,6 +105,7 @@ pub(crate) struct Inner {
     pub(crate) sessions: dispatcher::Sessions,
     pub(crate) reports: dispatcher::ReportQueue,
     pub(crate) bulk: dispatcher::Bulk,
+    notices: notices::Notices,
     /// Streams to operators that may be open at once.
     pub(crate) watchers: Arc<Semaphore>,
     pub(crate) readers: Arc<Semaphore>,
@@ -115,7 +119,7 @@ pub(crate) struct Inner {
 }
 
 impl Api {
-    /// Opens the doors. Must be called within a runtime: it starts the report queue and the volume mover.
+    /// Opens the doors. Must be called within a runtime: it starts background tasks.
     #[must_use]
     pub fn new(config: ApiConfig) -> Self {
         let forwarding = Forwarding::new(config.raft.clone(), config.machine.clone(), config.dial);
@@ -131,6 +135,7 @@ impl Api {
             sessions: dispatcher::Sessions::default(),
             reports,
             bulk: dispatcher::Bulk::default(),
+            notices: notices::Notices::default(),
             watchers: Arc::new(Semaphore::new(watch::WATCHERS_MAX)),
             readers: Arc::new(Semaphore::new(logs::READERS_MAX)),
             pipes: Arc::new(Semaphore::new(dispatcher::PIPES_MAX)),
@@ -144,6 +149,9 @@ impl Api {
             inner: Arc::new(inner),
         };
         tokio::spawn(control::move_volumes(api.clone()));
+        tokio::spawn(control::prune_images(api.clone()));
+        tokio::spawn(notices::observe(api.clone()));
+        metrics::describe_histograms();
         api
     }
 

@@ -207,6 +207,7 @@ async fn a_removed_node_is_drained_first_and_its_agent_is_told() {
         request_id: request_id(2),
         r#ref: node.clone(),
         force: false,
+        detach: false,
     };
     let removing = tokio::spawn(async move { second.remove_node(request).await });
     // Nothing replaces it here: without another node the old task may stay, so the operator takes the service away.
@@ -259,6 +260,7 @@ async fn a_dead_node_is_removed_by_force_at_once() {
         request_id: request_id(1),
         r#ref: node.clone(),
         force: true,
+        detach: false,
     };
     control.remove_node(request).await.unwrap();
     assert!(

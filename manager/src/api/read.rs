@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use shoal_core::state::State;
+use shoal_core::status;
+use shoal_proto::time::Timestamp;
 use tonic::{Response, Status};
 
 use super::{Api, fault};
@@ -33,17 +35,15 @@ pub(crate) struct View {
     pub(crate) state: Arc<State>,
     /// None for a linearizable answer.
     pub(crate) age_ms: Option<u64>,
+    /// The cluster time at which the view was taken.
+    pub(crate) now: Timestamp,
 }
 
 impl Api {
     /// One moment to answer from.
     pub(crate) async fn view(&self, freshness: Freshness) -> Result<View, Status> {
         if freshness == Freshness::Stale {
-            let age_ms = Some(self.inner.forwarding.behind_ms());
-            return Ok(View {
-                state: self.inner.machine.state(),
-                age_ms,
-            });
+            return Ok(self.local_view());
         }
         self.inner
             .raft
@@ -53,11 +53,26 @@ impl Api {
         Ok(View {
             state: self.inner.machine.state(),
             age_ms: None,
+            now: self.inner.leader.now(),
         })
+    }
+
+    /// This manager's own state, with its age.
+    pub(crate) fn local_view(&self) -> View {
+        View {
+            state: self.inner.machine.state(),
+            age_ms: Some(self.inner.forwarding.behind_ms()),
+            now: self.inner.leader.now(),
+        }
     }
 }
 
 impl View {
+    /// The health of the objects in this view.
+    pub(crate) fn status(&self) -> status::Status<'_> {
+        status::Status::new(&self.state, self.now).with_age(self.age_ms.unwrap_or(0))
+    }
+
     pub(crate) fn index(&self) -> u64 {
         self.state.index()
     }

@@ -77,8 +77,26 @@ pub(super) async fn watch(
         },
         upto: from,
         told: Progress::new(),
+        next_notice: asked.notices.then(|| {
+            if asked.oldest {
+                0
+            } else {
+                api.inner.notices.first_after(from)
+            }
+        }),
         out,
     };
+    if asked.oldest {
+        let discarded_until_ms = api.inner.machine.discarded_until().as_ms();
+        let first = wire::WatchEvent {
+            index: from,
+            what: Some(What::Current(true)),
+            discarded_until_ms,
+            ..Default::default()
+        };
+        // The channel is empty, so this cannot fail.
+        watcher.out.try_send(Ok(first)).ok();
+    }
     tokio::spawn(async move {
         watcher.run(applied).await;
         drop(place);
@@ -139,6 +157,8 @@ struct Watcher {
     telling: Telling,
     upto: u64,
     told: Progress,
+    /// The number of the next notice to send. `None` if the client wants no notices.
+    next_notice: Option<usize>,
     out: mpsc::Sender<Result<wire::WatchEvent, Status>>,
 }
 
@@ -154,7 +174,7 @@ impl Watcher {
                     Ok(()) => self.follow().await,
                     Err(_) => Err(Gone),
                 },
-                _ = current.tick() => self.send(self.upto, What::Current(true)).await,
+                _ = current.tick() => self.send_current().await,
                 _ = progress.tick(), if !self.services.is_empty() => self.tell_progress().await,
                 () = self.out.closed() => Err(Gone),
                 () = stop.cancelled() => {
@@ -188,18 +208,35 @@ impl Watcher {
                 let sent_any = !wanted.is_empty();
                 for (index, event) in wanted {
                     if let Some(what) = self.message(&state, &event) {
+                        self.send_notices(index - 1).await?;
                         let before = self.before(&state, &event, index);
                         self.send_with(index, what, before).await?;
                     }
                 }
                 self.upto = upto;
                 if sent_any {
-                    self.send(upto, What::Current(true)).await
+                    self.send_current().await
                 } else {
                     Ok(())
                 }
             }
         }
+    }
+
+    async fn send_current(&mut self) -> Result<(), Gone> {
+        self.send_notices(self.upto).await?;
+        self.send(self.upto, What::Current(true)).await
+    }
+
+    async fn send_notices(&mut self, upto: u64) -> Result<(), Gone> {
+        let due = self
+            .next_notice
+            .as_mut()
+            .map(|next| self.api.inner.notices.take(next, upto));
+        for event in due.unwrap_or_default() {
+            self.out.send(Ok(event)).await.map_err(|_| Gone)?;
+        }
+        Ok(())
     }
 
     fn concerns(&self, event: &Event) -> bool {
@@ -228,7 +265,7 @@ impl Watcher {
         Some(Box::new(wire::WatchEvent {
             index,
             what,
-            before: None,
+            ..Default::default()
         }))
     }
 
@@ -281,8 +318,10 @@ impl Watcher {
         self.out
             .send(Ok(wire::WatchEvent {
                 index,
+                at_ms: self.api.inner.machine.time_of(index).unwrap_or_default().as_ms(),
                 what: Some(what),
                 before,
+                ..Default::default()
             }))
             .await
             .map_err(|_| Gone)

@@ -12,7 +12,7 @@ use shoal_proto::cluster::Cluster;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::NodeId;
 use shoal_proto::identity::{Identity, JoinToken, Role, Standing, Subject};
-use shoal_proto::node::{Node, NodeDescription, NodeKeys, NodePlan, NodeStatus, Role as NodeRole};
+use shoal_proto::node::{Node, NodeDescription, NodeKeys, NodePlan, NodeState, NodeStatus, Role as NodeRole};
 use shoal_proto::object::Meta;
 use shoal_proto::time::Timestamp;
 
@@ -123,6 +123,12 @@ pub enum Refusal {
          reconnect"
     )]
     FormerManager,
+    /// The host has the machine id of a node that is up.
+    #[error(
+        "this host has the machine id of node {0}, so it is a clone. Give it its own with `rm -f /etc/machine-id \
+         /var/lib/dbus/machine-id && systemd-machine-id-setup && systemctl try-restart shoal-agent shoal-manager`, then join again"
+    )]
+    Clone(String),
     /// A bound is reached.
     #[error("{what}: at most {max}")]
     TooMany {
@@ -286,6 +292,12 @@ fn place(
     if let Some(node) = state.nodes().find(same_key) {
         return Ok(Node::clone(node));
     }
+    if let Some(original) = state
+        .nodes()
+        .find(|node| id.is_none() && is_clone_of(application, node))
+    {
+        return Err(Refusal::Clone(original.name().into_owned()));
+    }
     if state.nodes().count() >= NODES_MAX {
         return Err(Refusal::TooMany {
             what: "nodes in a cluster",
@@ -293,6 +305,17 @@ fn place(
         });
     }
     Ok(new_node(id.unwrap_or_else(|| ids.node(now)), application, now))
+}
+
+/// Whether a live node at another address has the applicant's machine id. The same host may join again under a new id.
+fn is_clone_of(application: &Application, node: &Node) -> bool {
+    let machine = node.status.description.as_ref().map(|known| known.machine);
+    let is_live = node.status.state == NodeState::Ready
+        || (node.status.state == NodeState::Unknown && node.plan.manager.is_some());
+    is_live
+        && application.machine.is_some()
+        && application.machine == machine
+        && application.address != node.status.addr
 }
 
 /// The node of a reconnecting agent, or `None` if it joined after the backup and is to be created. A join token alone never
@@ -452,8 +475,7 @@ fn look_alikes(state: &State, node: &Node, application: &Application) -> Vec<Str
         }
         if application.machine == Some(description.machine) {
             warnings.push(format!(
-                "node {} has the same machine-id: one is a clone of the other, give it its own \
-                 (`rm /etc/machine-id && systemd-machine-id-setup`)",
+                "node {} has the same machine-id; if it is a former membership of this host, remove it with `shoal node rm {0}`",
                 other.id
             ));
         }

@@ -572,3 +572,26 @@ fn a_reconnecting_agent_keeps_its_node_and_cannot_take_another() {
         );
     }
 }
+
+#[test]
+fn a_clone_of_a_live_node_gets_no_identity_until_it_has_its_own_machine_id() {
+    let mut house = House::new();
+    let token = house.token(Role::Manager);
+    let host = |key: &str, address: [u8; 4], machine: &[u8]| Application {
+        address: Some(address.into()),
+        machine: Some(Digest::of(machine)),
+        ..application(Some(token.clone()), key)
+    };
+    house.admit(&host("a", [10, 0, 0, 1], b"one"), NOW).unwrap();
+    let mut original = shoal_proto::node::Node::clone(house.state.nodes().next().unwrap());
+    original.status.state = shoal_proto::node::NodeState::Ready;
+    let mut group = Group::new();
+    group.change(shoal_core::state::Change::NodeStatus {
+        node: original.id,
+        status: original.status.into(),
+    });
+    house.write(group);
+    let refused = house.admit(&host("b", [10, 0, 0, 2], b"one"), NOW).unwrap_err();
+    assert!(matches!(refused, Refusal::Clone(_)), "{refused}");
+    house.admit(&host("b", [10, 0, 0, 2], b"two"), NOW).unwrap();
+}

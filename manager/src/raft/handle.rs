@@ -29,6 +29,8 @@ use super::network_serve::Service;
 use super::store::Applied;
 use super::types::{Command, Manager, Raft, Types};
 
+/// The histogram of the time from a proposal until it is applied.
+pub(crate) const COMMIT_DURATION: &str = "shoal_raft_commit_duration_seconds";
 /// A proposal may take so long to be committed and applied.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -160,8 +162,8 @@ impl RaftHandle {
         }
         let _slot = self.inner.proposals.acquire().await.map_err(|_| self.stopped())?;
         let command = Command(Arc::from(entry));
-        let leader_until = Instant::now() + LEADER_WAIT;
-        let until = Instant::now() + PROPOSE_DEADLINE;
+        let began = Instant::now();
+        let (leader_until, until) = (began + LEADER_WAIT, began + PROPOSE_DEADLINE);
         loop {
             if let Some(full) = self.no_room() {
                 return Err(full);
@@ -176,7 +178,10 @@ impl RaftHandle {
                 return Err(ProposeError::OutcomeUnknown { reason });
             };
             let forward = match written {
-                Ok(done) => return Ok((done.log_id.index, done.data.0)),
+                Ok(done) => {
+                    metrics::histogram!(COMMIT_DURATION).record(began.elapsed());
+                    return Ok((done.log_id.index, done.data.0));
+                }
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => forward,
                 Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
                     return Err(ProposeError::OutcomeUnknown {

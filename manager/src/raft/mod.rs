@@ -5,6 +5,7 @@
 //! to [`Machine::apply`], and the answer goes back to the proposer.
 
 mod config;
+mod contact;
 mod disk;
 mod error;
 mod file;
@@ -54,3 +55,4 @@ pub(crate) mod bed_test;
 mod group_test;
 #[cfg(test)]
 mod history_test;
+pub(crate) use handle::COMMIT_DURATION;

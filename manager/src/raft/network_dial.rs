@@ -85,6 +85,7 @@ pub(crate) struct Links {
     pub(crate) me: u64,
     pub(crate) level: u32,
     pub(crate) round_trips: RoundTrips,
+    pub(crate) started: Instant,
     dial: Arc<dyn Dial>,
     known: Mutex<Known>,
 }
@@ -95,6 +96,8 @@ struct Known {
     // As they are now: openraft goes on calling a manager where it was when it was first called.
     members: Vec<Manager>,
     heard: HashMap<u64, Heard>,
+    // When each manager last sent a greeting. That shows that it can connect here, not that it can be reached.
+    greeted_by: HashMap<u64, Instant>,
     // From the last response to a greeting.
     versions: HashMap<u64, String>,
     // Those whose heartbeat connection was given up, until they answer over a new one.
@@ -111,6 +114,7 @@ impl Links {
             me,
             level,
             round_trips: RoundTrips::default(),
+            started: Instant::now(),
             dial,
             known: Mutex::default(),
         }
@@ -199,6 +203,14 @@ impl Links {
             disk_full,
         };
         self.lock().heard.insert(from, heard);
+    }
+
+    pub(crate) fn record_greeting(&self, from: u64) {
+        self.lock().greeted_by.insert(from, Instant::now());
+    }
+
+    pub(crate) fn last_greeting(&self, from: u64) -> Option<Instant> {
+        self.lock().greeted_by.get(&from).copied()
     }
 
     pub(crate) fn record_version(&self, from: u64, version: String) {

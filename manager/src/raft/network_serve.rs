@@ -249,8 +249,7 @@ impl RaftService for Service {
             .clone()
             .map_err(stopped)?;
         if let Some(envelope) = &greeting.envelope {
-            self.links
-                .heard(envelope.from, envelope.level, greeting.disk_full);
+            self.links.record_greeting(envelope.from);
         }
         let (level, disk_full) = (self.level, self.disk.full().is_some());
         Ok(Response::new(wire::RaftGreetResponse {

@@ -1,12 +1,15 @@
-//! `/healthz` and `/metrics` on loopback. Answers from values it is given; says nothing of what the cluster runs.
+//! Serves `/healthz` and `/metrics` on loopback, and optionally `/metrics` alone on another address.
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::get;
+use futures::future::BoxFuture;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -16,11 +19,36 @@ use tokio_util::sync::CancellationToken;
 use crate::kind::Kind;
 use crate::order::{DaemonState, Phase};
 
+/// Bucket bounds of every histogram, in seconds.
+const BUCKETS: [f64; 9] = [0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0];
+/// The recorder buffers histogram samples until a scrape or an upkeep.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Computes labelled metrics for one scrape.
+type Collector = Arc<dyn Fn() -> BoxFuture<'static, String> + Send + Sync>;
+
+/// Process-wide, like the recorder of the `metrics` crate.
+static COLLECTOR: Mutex<Option<Collector>> = Mutex::new(None);
+
+/// Appends the output of `collect` to every scrape, until `until` completes.
+pub async fn collect_until(
+    collect: impl Fn() -> BoxFuture<'static, String> + Send + Sync + 'static,
+    until: impl Future,
+) {
+    let slot = || COLLECTOR.lock().unwrap_or_else(PoisonError::into_inner);
+    let collector: Collector = Arc::new(collect);
+    *slot() = Some(Arc::clone(&collector));
+    until.await;
+    slot().take_if(|current| Arc::ptr_eq(current, &collector));
+}
+
 /// The health port cannot be served.
 #[derive(Debug, thiserror::Error)]
 pub enum HealthError {
     /// Not loopback.
-    #[error("health and metrics are served on loopback only, not on {0}")]
+    #[error(
+        "health and metrics are served on loopback only, not on {0}; --metrics-listen serves metrics on any address"
+    )]
     NotLoopback(SocketAddr),
     /// Taken, mostly.
     #[error("health and metrics cannot be served on {address}: {source}")]
@@ -39,36 +67,62 @@ struct Shown {
     metrics: Option<PrometheusHandle>,
 }
 
-/// Serves until `stop`.
+/// Serves until `stop`: health and metrics on `address`, and metrics alone on `public`.
 ///
 /// # Errors
-/// When the address is not loopback, or taken.
+/// When `address` is not loopback, or an address is in use.
 pub async fn serve(
     kind: Kind,
     address: SocketAddr,
+    public: Option<SocketAddr>,
     state: watch::Receiver<DaemonState>,
     stop: CancellationToken,
 ) -> Result<JoinHandle<()>, HealthError> {
     if !address.ip().is_loopback() {
         return Err(HealthError::NotLoopback(address));
     }
+    // A second recorder in one process (a test) is refused; its metrics go to the first.
+    let metrics = PrometheusBuilder::new()
+        .set_buckets(&BUCKETS)
+        .and_then(PrometheusBuilder::install_recorder)
+        .ok();
+    tokio::spawn(stop.clone().run_until_cancelled_owned(upkeep(metrics.clone())));
+    let shown = Shown { kind, state, metrics };
+    let router = Router::new().route("/metrics", get(metrics_text));
+    if let Some(public) = public {
+        listen(public, router.clone().with_state(shown.clone()), stop.clone()).await?;
+    }
+    listen(
+        address,
+        router.route("/healthz", get(healthz)).with_state(shown),
+        stop,
+    )
+    .await
+}
+
+async fn listen(
+    address: SocketAddr,
+    router: Router,
+    stop: CancellationToken,
+) -> Result<JoinHandle<()>, HealthError> {
     let listener = TcpListener::bind(address)
         .await
         .map_err(|source| HealthError::Bind { address, source })?;
-    // A second recorder in one process (a test) is refused; its metrics go to the first.
-    let metrics = PrometheusBuilder::new().install_recorder().ok();
-    let router = Router::new()
-        .route("/healthz", get(healthz))
-        .route("/metrics", get(metrics_text))
-        .with_state(Shown { kind, state, metrics });
     Ok(tokio::spawn(async move {
         let served = axum::serve(listener, router)
             .with_graceful_shutdown(stop.cancelled_owned())
             .await;
         if let Err(error) = served {
-            tracing::warn!(%error, "health and metrics are not served any more");
+            tracing::warn!(%address, %error, "the health and metrics server has stopped");
         }
     }))
+}
+
+async fn upkeep(metrics: Option<PrometheusHandle>) {
+    while let Some(metrics) = &metrics {
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
+        metrics.run_upkeep();
+    }
 }
 
 async fn healthz(State(shown): State<Shown>) -> (StatusCode, String) {
@@ -77,9 +131,15 @@ async fn healthz(State(shown): State<Shown>) -> (StatusCode, String) {
 }
 
 /// 200 while the daemon does what it should, which includes waiting for an order; 503 while it comes up, which for an agent
-/// includes having no session; 410 when its membership has ended.
+/// includes having no session, and while a manager has no quorum or a full disk; 410 when its membership has ended.
 fn page(kind: Kind, state: &DaemonState) -> (StatusCode, String) {
     let (code, word) = match (state.phase, kind) {
+        (Phase::Running, Kind::Manager) if !state.problems.is_empty() => {
+            return (
+                StatusCode::SERVICE_UNAVAILABLE,
+                format!("{}\n", state.problems.join("\n")),
+            );
+        }
         (Phase::Running, _) => return (StatusCode::OK, "ok\n".to_owned()),
         (Phase::Waiting, _) => (StatusCode::OK, "waiting"),
         (Phase::Joining, Kind::Agent) => (StatusCode::SERVICE_UNAVAILABLE, "no session"),
@@ -91,7 +151,12 @@ fn page(kind: Kind, state: &DaemonState) -> (StatusCode, String) {
 }
 
 async fn metrics_text(State(shown): State<Shown>) -> String {
-    shown.metrics.map(|metrics| metrics.render()).unwrap_or_default()
+    let collector = COLLECTOR.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let mut text = shown.metrics.map(|metrics| metrics.render()).unwrap_or_default();
+    if let Some(collect) = collector {
+        text.push_str(&collect().await);
+    }
+    text
 }
 
 #[cfg(test)]
@@ -142,7 +207,7 @@ mod tests {
     async fn other_hosts_never_reach_it() {
         let (_state, watched) = watch::channel(DaemonState::default());
         let address = "0.0.0.0:0".parse().unwrap();
-        let refused = serve(Kind::Agent, address, watched, CancellationToken::new()).await;
+        let refused = serve(Kind::Agent, address, None, watched, CancellationToken::new()).await;
         assert!(matches!(refused, Err(HealthError::NotLoopback(_))));
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod args;
 pub mod data_dir;
+pub mod exposition;
 pub mod health;
 pub mod home;
 mod journal;

@@ -175,6 +175,8 @@ impl Door {
             match handshake {
                 // Nobody takes it once the door closes.
                 Ok(Ok(conn)) => drop(ready.send(Ok(conn)).await),
+                // A client that dials several managers at once closes all connections but the fastest.
+                Ok(Err(error)) if is_hang_up(&error) => {}
                 Ok(Err(error)) => {
                     let cause = cause(&error);
                     watchman(TurnedAway::Handshake { peer, cause });
@@ -183,6 +185,11 @@ impl Door {
             }
         });
     }
+}
+
+fn is_hang_up(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
 /// Why a handshake failed: our verifier's own words where it was that.
@@ -199,7 +206,7 @@ fn cause(error: &io::Error) -> String {
         }
         Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".to_owned(),
         Some(other) => other.to_string(),
-        None if error.kind() == io::ErrorKind::UnexpectedEof => "it hung up during the handshake".to_owned(),
+
         None => error.to_string(),
     }
 }

@@ -45,12 +45,8 @@ async fn whoever_is_turned_away_is_named_with_address_and_cause() {
     let from = plain.local_addr().unwrap();
     assert_eq!(said, format!("no connection with {from}: it does not speak TLS"));
 
+    // A caller that hangs up is not reported, so the next report is about the next caller.
     drop(TcpStream::connect(&address).await.unwrap());
-    assert!(
-        next(&mut hears)
-            .await
-            .ends_with("it hung up during the handshake")
-    );
 
     // A certificate of another authority, shown to the right manager.
     let foreign = LiveCredentials::new(TestCa::new(1).issue(Subject::Worker(node(2))));

@@ -99,6 +99,7 @@ pub const TABLE: &[Row] = &[
     row("/shoal.v1.Control/GetStack", OPERATORS),
     row("/shoal.v1.Control/GetStackRevision", OPERATORS),
     row("/shoal.v1.Control/GetTask", OPERATORS),
+    row("/shoal.v1.Control/InspectImage", OPERATORS),
     row("/shoal.v1.Control/ListConfigs", OPERATORS),
     row("/shoal.v1.Control/ListNetworks", OPERATORS),
     row("/shoal.v1.Control/ListNodes", OPERATORS),

@@ -54,8 +54,10 @@ pub enum FolderError {
     },
     /// Copied from another machine.
     #[error(
-        "the identity in {path} belongs to another machine: it was copied, or this machine's id changed; a node has one \
-         host, so remove the copy and join again (--reset)"
+        "the identity in {path} belongs to another machine: it was copied, or this machine's id changed. To join as a new \
+         node, run `systemctl stop shoal-agent shoal-manager; rm -rf {}/{{identity,agent,manager}}`, start the daemons, and \
+         join again. That deletes this host's copy of the cluster state",
+        path.parent().unwrap_or(path).display()
     )]
     OtherMachine {
         /// The folder.

@@ -131,7 +131,10 @@ impl<S> Guarded<S> {
             return Err(Status::unavailable(Denied::Unknown.to_string()));
         }
         if standing != Standing::Current || direct.validity != Validity::Valid {
-            return refuse("the forwarding manager is not a current member");
+            // The client may try another manager: this one has just been demoted, most likely.
+            return Err(Status::unavailable(
+                "forwarded call refused: the forwarding manager is not a current member",
+            ));
         }
         match parse(header, via.cluster, via) {
             Some(caller) => Ok(caller),

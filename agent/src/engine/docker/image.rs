@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bollard::models::CreateImageInfo;
+use bollard::models::{CreateImageInfo, ImageInspect};
 use bollard::query_parameters::{CreateImageOptionsBuilder, ImportImageOptionsBuilder};
 use bytes::Bytes;
 use futures::StreamExt;
@@ -20,6 +20,20 @@ const PULL_STALL_S: u64 = 300;
 const RESOLVE_TIMEOUT_S: u64 = 60;
 /// Longest time that an image may be on its way from an operator.
 const LOAD_MAX: Duration = Duration::from_secs(24 * 3_600);
+
+/// A local image. `None` if the node does not have it.
+pub(super) async fn inspect(engine: &DockerEngine, reference: &str) -> EngineResult<Option<ImageInspect>> {
+    match engine
+        .client()?
+        .inspect_image(reference)
+        .await
+        .map_err(|error| engine.refine(error))
+    {
+        Ok(image) => Ok(Some(image)),
+        Err(EngineError::Missing(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
 
 pub(super) async fn pull(
     engine: &DockerEngine,

@@ -23,6 +23,8 @@ const OPTIONS_GATEWAY_MODE: [&str; 2] = [
 /// From this API on (Engine 28) the Engine keeps everybody from containers unless [`OPTIONS_GATEWAY_MODE`] say
 /// otherwise, which those of Engine 27 cannot.
 const API_UNPROTECTED: (u32, u32) = (1, 48);
+const OVERLAP_RETRIES: u32 = 8;
+const OVERLAP_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
 
 pub(super) async fn connect(
     engine: &DockerEngine,
@@ -47,7 +49,21 @@ pub(super) async fn connect(
     }
 }
 
+/// Creates the network unless it exists. The Engine holds a subnet a little longer than it lists the network, and finishes a
+/// request whose task was cancelled, so an overlap is retried before it counts.
 pub(super) async fn ensure(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<()> {
+    for _ in 0..OVERLAP_RETRIES {
+        match ensure_once(engine, plan).await {
+            Err(error) if error.to_string().contains("Pool overlaps") => {
+                tokio::time::sleep(OVERLAP_RETRY_DELAY).await
+            }
+            result => return result,
+        }
+    }
+    ensure_once(engine, plan).await
+}
+
+async fn ensure_once(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<()> {
     let client = engine.client()?;
     if let Some(found) = named(engine, &plan.name).await? {
         let labels = found.labels.clone().unwrap_or_default();

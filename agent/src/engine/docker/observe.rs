@@ -50,6 +50,7 @@ pub(super) fn info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
             .collect(),
         plugins: plugins.collect(),
         live_restore: info.live_restore_enabled.unwrap_or(false),
+        root_dir: info.docker_root_dir.unwrap_or_default(),
     }
 }
 
@@ -202,6 +203,7 @@ pub(super) fn event(message: EventMessage) -> Option<EngineEvent> {
 
 pub(super) fn log_chunk(output: LogOutput) -> LogChunk {
     let stderr = matches!(output, LogOutput::StdErr { .. });
+    let is_terminal = matches!(output, LogOutput::Console { .. });
     let bytes = output.into_bytes();
     let space = bytes.iter().position(|byte| *byte == b' ');
     let Some(space) = space.filter(|place| *place <= 40) else {
@@ -212,9 +214,23 @@ pub(super) fn log_chunk(output: LogOutput) -> LogChunk {
         };
     };
     let time = String::from_utf8_lossy(&bytes[..space]).into_owned();
-    LogChunk {
-        stderr,
-        time,
-        bytes: bytes.slice(space + 1..),
+    let (prefix, line) = (&bytes[..=space], bytes.slice(space + 1..));
+    let bytes = if is_terminal {
+        without_repeats(&line, prefix).into()
+    } else {
+        line
+    };
+    LogChunk { stderr, time, bytes }
+}
+
+/// The Engine stores a long line in parts of 16 KiB that share one timestamp. A terminal's stream has no frames, so that
+/// timestamp appears inside the line before each further part.
+fn without_repeats(mut line: &[u8], prefix: &[u8]) -> Vec<u8> {
+    let mut cleaned = Vec::with_capacity(line.len());
+    while let Some(at) = line.windows(prefix.len()).position(|window| window == prefix) {
+        cleaned.extend_from_slice(&line[..at]);
+        line = &line[at + prefix.len()..];
     }
+    cleaned.extend_from_slice(line);
+    cleaned
 }

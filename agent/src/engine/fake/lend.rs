@@ -125,6 +125,15 @@ impl Engine for FakeEngine {
         self.with(|core| core.answer(Op::Look).map(|()| core.images.contains(reference)))
     }
 
+    async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>> {
+        Ok(self.image_present(reference).await?.then(Vec::new))
+    }
+
+    /// The fake does not record which images it pulled, so it keeps all of them.
+    async fn prune_images(&self, _keep: &[String]) -> EngineResult<()> {
+        self.with(|core| core.answer(Op::Look))
+    }
+
     async fn pull(
         &self,
         reference: &str,

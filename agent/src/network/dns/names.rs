@@ -98,7 +98,36 @@ impl Names {
             return self.pointer(&asker, address, question.kind);
         }
         let found = self.addresses(&asker, &question.name, question.kind);
-        found.unwrap_or(Answer::Outside)
+        let found = found.or_else(|| self.hosts(&asker, &question.name, question.kind));
+        // A container that is only on internal networks must not reach the outside through DNS either.
+        let is_internal = self.zones(&asker).all(|zone| zone.is_internal);
+        found.unwrap_or(if is_internal {
+            Answer::Unknown
+        } else {
+            Answer::Outside
+        })
+    }
+
+    /// The addresses of the tasks with this hostname or short container id. Ready tasks hide the others, so that a name
+    /// moves to a replacement.
+    fn hosts(&self, asker: &Asker, name: &str, kind: Kind) -> Option<Answer> {
+        let (zone, tasks) = self
+            .zones(asker)
+            .find_map(|zone| Some((zone, zone.hosts.get(name)?)))?;
+        let member = |(service, task): &(ServiceId, TaskId)| {
+            let here = zone.services.get(service)?;
+            Some((here, here.members.iter().find(|member| member.task == *task)?))
+        };
+        let members: Vec<(&Here, &Member)> = tasks.iter().filter_map(member).collect();
+        let any_ready = members.iter().any(|(_, member)| member.is_ready());
+        let chosen = members
+            .into_iter()
+            .filter(|(_, member)| member.is_ready() == any_ready && (kind != Kind::Ipv6 || member.has_ipv6));
+        Some(Answer::Addresses(
+            chosen
+                .filter_map(|(here, member)| here.of_kind(member.address, kind))
+                .collect(),
+        ))
     }
 
     /// A task by its address; else whatever is on a network, for example a container started by hand, or a task so new

@@ -42,6 +42,10 @@ pub(super) struct Zone {
     pub(super) services: HashMap<ServiceId, Here>,
     /// Names of addresses.
     pub(super) pointers: HashMap<Ipv4Addr, String>,
+    /// The tasks with a hostname or short container id, by that name in lower case.
+    pub(super) hosts: HashMap<String, Vec<(ServiceId, TaskId)>>,
+    /// Whether the network has no route to the outside.
+    pub(super) is_internal: bool,
 }
 
 /// Who answers to one name.
@@ -103,6 +107,8 @@ impl Table {
             holders: HashMap::new(),
             services: HashMap::new(),
             pointers: HashMap::new(),
+            hosts: HashMap::new(),
+            is_internal: network.outside == shoal_proto::view::Outside::Closed,
         });
         let mut table = Self {
             zones: zones.collect(),
@@ -208,6 +214,12 @@ impl Zone {
             has_ipv6,
             aliases: aliases.clone(),
         });
+        for name in &end.names {
+            self.hosts
+                .entry(name.to_lowercase())
+                .or_default()
+                .push((end.service, id));
+        }
         for alias in &aliases {
             self.take_alias(end.service, alias);
         }

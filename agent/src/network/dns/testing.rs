@@ -88,6 +88,7 @@ pub(super) fn add_task(view: &mut View, t: u16, s: u8, slot: Option<u64>) {
         (*id, Ipv4Addr::new(a, b, high, low))
     });
     let added = Endpoint {
+        names: Vec::new(),
         service: service(s),
         slot,
         node: node(1),

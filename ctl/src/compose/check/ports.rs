@@ -15,7 +15,7 @@ type Published<'a> = (&'a str, &'a At<Port>);
 pub(super) fn check(model: &Model, findings: &mut Findings) {
     let mut seen: BTreeMap<(u16, String), Vec<Published<'_>>> = BTreeMap::new();
     for (name, service) in &model.services {
-        without_address(model, name, service, findings);
+        without_address(name, service, findings);
         for port in &service.ports {
             let Some(published) = port.value.published else {
                 continue;
@@ -40,28 +40,49 @@ pub(super) fn check(model: &Model, findings: &mut Findings) {
     }
 }
 
-/// Every node answers on an ingress port and leads callers to the service's address, which not every service has.
-fn without_address(model: &Model, name: &str, service: &Service, findings: &mut Findings) {
-    let endpoint = service.deploy.endpoint.as_ref();
-    let dnsrr = endpoint.filter(|mode| mode.value == EndpointMode::DnsRoundRobin);
-    let (message, place, what) = if let Some(dnsrr) = dnsrr {
-        let message = "a dnsrr service has no address for every node to answer on; use mode: host";
-        (message, dnsrr.place, "dnsrr is set here")
-    } else if let Some((mode, place)) = apart(model, service) {
-        let message = match mode {
-            NetworkMode::Host => {
-                "its tasks listen on their nodes themselves, with no address that others could lead to; take ports: out"
-            }
-            NetworkMode::None => "its tasks are on no network, so nobody reaches them; take ports: out",
-        };
-        (message, place, "its network is named here")
-    } else {
+/// Every node answers on an ingress port and leads callers to the service's address, which a dnsrr service lacks.
+fn without_address(name: &str, service: &Service, findings: &mut Findings) {
+    let Some(dnsrr) = service
+        .deploy
+        .endpoint
+        .as_ref()
+        .filter(|mode| mode.value == EndpointMode::DnsRoundRobin)
+    else {
         return;
     };
-    let ports = service.ports.iter();
-    for port in ports.filter(|port| port.value.mode == PortMode::Ingress) {
+    for port in service
+        .ports
+        .iter()
+        .filter(|port| port.value.mode == PortMode::Ingress)
+    {
+        let message = "a dnsrr service has no address for every node to answer on; use mode: host";
         let finding = Finding::error(format!("services.{name}.ports"), message).at(port.place);
-        findings.push(finding.and(place, what));
+        findings.push(finding.and(dnsrr.place, "dnsrr is set here"));
+    }
+}
+
+/// Drops the ingress ports of services on the host's network or on none, as Compose does.
+pub(super) fn drop_unreachable(model: &mut Model, findings: &mut Findings) {
+    let modes: Vec<_> = model
+        .services
+        .values()
+        .map(|service| apart(model, service))
+        .collect();
+    for ((name, service), mode) in model.services.iter_mut().zip(modes) {
+        let Some((mode, place)) = mode else { continue };
+        let message = match mode {
+            NetworkMode::Host => {
+                "is ignored: the tasks use their node's network, and listen there on their own ports"
+            }
+            NetworkMode::None => "is ignored: the tasks are on no network",
+        };
+        for port in service
+            .ports
+            .extract_if(.., |port| port.value.mode == PortMode::Ingress)
+        {
+            let finding = Finding::warning(format!("services.{name}.ports"), message).at(port.place);
+            findings.push(finding.and(place, "its network is named here"));
+        }
     }
 }
 
@@ -86,5 +107,6 @@ fn apart(model: &Model, service: &Service) -> Option<(NetworkMode, Place)> {
 fn clash(name: &str, port: &At<Port>, other: &str, first: &At<Port>) -> bool {
     let same_address = share_an_address(port.value.host_ip, first.value.host_ip);
     let both_host = port.value.mode == PortMode::Host && first.value.mode == PortMode::Host;
-    same_address && (name == other || !both_host)
+    let is_repeated = name == other && port.value == first.value;
+    same_address && !is_repeated && (name == other || !both_host)
 }

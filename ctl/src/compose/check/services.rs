@@ -1,12 +1,12 @@
 //! What spans several keys of a service, or several services: references, modes, dependencies.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 
 use shoal_proto::constraint;
-use shoal_proto::nearest::nearest;
+use shoal_proto::nearest::{hint, nearest};
 use shoal_proto::service::RestartCondition;
 
-use crate::compose::finding::{Finding, Findings};
+use crate::compose::finding::{Finding, Findings, Level, MAX_FINDINGS};
 use crate::compose::model::{At, Condition, ModeName, Model, MountSource, Need, Owner, Service};
 
 /// Replicas one service may have, as the managers have it.
@@ -28,7 +28,6 @@ pub(super) fn check(model: &Model, findings: &mut Findings) {
         waits(name, service, findings);
     }
     unused(model, findings);
-    cycles(model, findings);
     if model.services.is_empty() {
         let message = match model
             .inactive
@@ -204,10 +203,6 @@ fn mode(name: &str, service: &Service, findings: &mut Findings) {
                 let finding = error("replicas", message.to_owned(), replicas.place);
                 findings.push(finding.and(mode.place, "set to global here"));
             }
-            if deploy.max_per_node > 0 {
-                let message = "a global service runs once on every node; take max_replicas_per_node away";
-                findings.push(error("placement", message.to_owned(), mode.place));
-            }
         }
     }
 }
@@ -334,25 +329,13 @@ fn amounts(name: &str, service: &Service, findings: &mut Findings) {
     let error = |key: &str, message: String| {
         Finding::error(format!("services.{name}.deploy.resources.{key}"), message).at(service.place)
     };
-    let (limits, reserved) = (&deploy.limits, &deploy.reservations);
+    let limits = &deploy.limits;
     if limits.memory_bytes > 0 && limits.memory_bytes < 6 << 20 {
         let message = format!(
             "a memory limit of {} bytes is below the Engine's least of 6m",
             limits.memory_bytes
         );
         findings.push(error("limits.memory", message));
-    }
-    if limits.memory_bytes > 0 && reserved.memory_bytes > limits.memory_bytes {
-        findings.push(error(
-            "reservations.memory",
-            "more memory is reserved than the limit allows".to_owned(),
-        ));
-    }
-    if limits.nano_cpus > 0 && reserved.nano_cpus > limits.nano_cpus {
-        findings.push(error(
-            "reservations.cpus",
-            "more cores are reserved than the limit allows".to_owned(),
-        ));
     }
 }
 
@@ -386,52 +369,19 @@ fn depends_on(model: &Model, name: &str, service: &Service, findings: &mut Findi
             (None, _) if dependency.value.need == Need::Optional => {
                 Finding::warning(key, format!("{other} is not there and not waited for"))
             }
-            (None, _) => Finding::error(key, undefined("services", other, model.services.keys(), findings)),
+            // Swarm ignores `depends_on`, so its files name services of other stacks.
+            (None, _) => {
+                let is_shown = findings.count(Level::Warning) < MAX_FINDINGS;
+                let near = hint(
+                    other,
+                    model.services.keys().map(String::as_str).take_while(|_| is_shown),
+                );
+                Finding::warning(
+                    key,
+                    format!("{other} is not a service of this stack, so it is not waited for{near}"),
+                )
+            }
         };
         findings.push(finding.at(dependency.place));
     }
-}
-
-fn cycles(model: &Model, findings: &mut Findings) {
-    let mut done = HashSet::new();
-    for start in model.services.keys() {
-        let mut trail: Vec<(&str, Vec<&str>)> = vec![(start, waits_for(model, start))];
-        while let Some((name, rest)) = trail.last_mut() {
-            let (name, next) = (*name, rest.pop());
-            let Some(next) = next else {
-                done.insert(name);
-                trail.pop();
-                continue;
-            };
-            if done.contains(next) {
-                continue;
-            }
-            if findings.is_full() {
-                return;
-            }
-            if let Some(at) = trail.iter().position(|(seen, _)| *seen == next) {
-                let mut names: Vec<&str> = trail[at..].iter().map(|(name, _)| *name).collect();
-                names.push(next);
-                let place = model.services[name].depends_on[next].place;
-                let message = format!("these wait for each other: {}", names.join(" → "));
-                findings
-                    .push(Finding::error(format!("services.{name}.depends_on.{next}"), message).at(place));
-                continue;
-            }
-            trail.push((next, waits_for(model, next)));
-        }
-    }
-}
-
-fn waits_for<'a>(model: &'a Model, name: &str) -> Vec<&'a str> {
-    let Some(service) = model.services.get(name) else {
-        return Vec::new();
-    };
-    service
-        .depends_on
-        .keys()
-        .rev()
-        .map(String::as_str)
-        .filter(|other| model.services.contains_key(*other))
-        .collect()
 }

@@ -1,13 +1,14 @@
 //! Secrets and configs: what the stack makes of them, what its services use, and the bytes to upload.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use shoal_proto::container::{ConfigUse, FileTarget, SecretUse};
 use shoal_proto::content::ContentForm;
 use shoal_proto::digest::Digest;
 use shoal_proto::stack::{ContentSpec, StackSpec};
 
-use super::Names;
+use super::{Names, WritableDirectory};
 use crate::compose::model::{At, Content, LocalFile, MountSource, Owner, Reference, Service};
 
 /// Longest name of a config.
@@ -60,6 +61,23 @@ impl Names<'_> {
             });
             blobs.entry(digest).or_insert_with(|| local.bytes.to_vec());
         }
+    }
+
+    pub(super) fn writable_directories(&self) -> Vec<WritableDirectory> {
+        let mounts = self
+            .model
+            .services
+            .iter()
+            .flat_map(|(key, service)| service.mounts.iter().map(move |mount| (key, &mount.value)));
+        let writable = mounts.filter_map(|(key, mount)| match &mount.source {
+            MountSource::Directory(directory) if !mount.read_only => Some(WritableDirectory {
+                service: format!("{}_{key}", self.stack),
+                source: directory.source.clone(),
+                target: mount.target.clone(),
+            }),
+            _ => None,
+        });
+        writable.collect()
     }
 
     /// By the path as written, so that a change of the content is a new version of the same config.
@@ -129,26 +147,48 @@ impl Names<'_> {
     }
 }
 
-/// Files of this machine that a service mounts, with where it sees them.
-fn local_files(service: &Service) -> impl Iterator<Item = (&str, &LocalFile)> {
-    service
-        .mounts
-        .iter()
-        .filter_map(|mount| match &mount.value.source {
-            MountSource::File(local) => Some((mount.value.target.as_str(), local)),
-            MountSource::Bind { .. }
-            | MountSource::Volume { .. }
-            | MountSource::Tmpfs { .. }
-            | MountSource::Image { .. } => None,
-        })
+/// Files of this machine that a service mounts, with where it sees them. A mount inside a directory hides the files below it.
+fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> {
+    let mounts = || service.mounts.iter().map(|mount| &mount.value);
+    let references = || {
+        service
+            .secrets
+            .iter()
+            .chain(&service.configs)
+            .filter_map(|reference| reference.value.target.as_deref())
+    };
+    mounts().flat_map(move |mount| match &mount.source {
+        MountSource::File(local) => vec![(mount.target.clone(), local)],
+        MountSource::Directory(directory) => {
+            let root = mount.target.trim_end_matches('/');
+            let targets = mounts()
+                .map(|other| other.target.as_str())
+                .chain(references())
+                .map(Path::new);
+            let inner: Vec<&Path> = targets
+                .filter(|target| target.starts_with(root) && *target != Path::new(root))
+                .collect();
+            let files = directory
+                .files
+                .iter()
+                .map(|(relative, local)| (format!("{root}/{relative}"), local));
+            files
+                .filter(|(path, _)| !inner.iter().any(|target| Path::new(path).starts_with(target)))
+                .collect()
+        }
+        MountSource::Bind { .. }
+        | MountSource::Volume { .. }
+        | MountSource::Tmpfs { .. }
+        | MountSource::Image { .. } => Vec::new(),
+    })
 }
 
 /// Where a task sees a file that was taken along, and what it may do with it.
-fn seen(target: &str, local: &LocalFile) -> FileTarget {
+fn seen(target: String, local: &LocalFile) -> FileTarget {
     let owner = local.owner.map(|(uid, gid)| (uid.to_string(), gid.to_string()));
     let (uid, gid) = owner.unwrap_or_default();
     FileTarget {
-        path: target.to_owned(),
+        path: target,
         uid,
         gid,
         mode: local.mode,

@@ -1,7 +1,7 @@
 //! The part of the table that is about `networks:` of the top level.
 
 use super::Verdict;
-use super::Verdict::{ByValue, Honoured, Refused, Warned};
+use super::Verdict::{ByValue, Honoured, Warned};
 
 /// Every key below `networks`.
 pub(super) const KEYS: &[(&str, Verdict)] = &[
@@ -17,7 +17,7 @@ pub(super) const KEYS: &[(&str, Verdict)] = &[
     ),
     (
         "networks.*.enable_ipv4",
-        ByValue("true is what is, false refused: IPv6 addresses lie beside IPv4 ones"),
+        ByValue("true is what is, false warned about: IPv6 addresses lie beside IPv4 ones"),
     ),
     ("networks.*.enable_ipv6", Honoured),
     ("networks.*.encrypted", Honoured),
@@ -40,7 +40,9 @@ pub(super) const KEYS: &[(&str, Verdict)] = &[
     ),
     (
         "networks.*.ipam.config[].subnet",
-        ByValue("an IPv4 one is honoured, an IPv6 one refused: those are from the cluster's own fd…/96"),
+        ByValue(
+            "an IPv4 one is honoured, an IPv6 one ignored with a warning: those are from the cluster's own fd…/96",
+        ),
     ),
     (
         "networks.*.ipam.driver",
@@ -48,7 +50,7 @@ pub(super) const KEYS: &[(&str, Verdict)] = &[
     ),
     (
         "networks.*.ipam.options",
-        Refused("addresses are given out by the cluster; take it out"),
+        Warned("is ignored: addresses are given out by the cluster"),
     ),
     ("networks.*.labels", Honoured),
     ("networks.*.name", Honoured),

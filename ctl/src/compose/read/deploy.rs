@@ -145,9 +145,9 @@ fn nano_cpus(text: &str) -> Result<u64, String> {
 fn restart_policy(reader: &mut Reader<'_>, section: &Section<'_, '_>) -> RestartPolicy {
     let default = RestartPolicy::default();
     let condition = reader.parsed(section, "condition", |text| match text {
-        "none" => Ok(RestartCondition::None),
+        "none" | "no" => Ok(RestartCondition::None),
         "on-failure" => Ok(RestartCondition::OnFailure),
-        "any" | "" => Ok(RestartCondition::Any),
+        "any" | "always" | "unless-stopped" | "" => Ok(RestartCondition::Any),
         _ => Err(format!(
             "{text:?} is not a condition; expected none, on-failure or any"
         )),
@@ -184,7 +184,18 @@ fn restart(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> Option<Restart
             "{text:?} is not a restart policy; expected no, always, unless-stopped, on-failure or on-failure:N"
         )),
     };
-    reader.parsed(service, "restart", read).map(|at| at.value)
+    // Swarm ignores the key, so files for Swarm contain any value.
+    let written = reader
+        .text_at(service, "restart")
+        .filter(|written| !written.value.is_empty())?;
+    let ignore = |error| {
+        reader.warning(
+            written.place,
+            service.path.key("restart"),
+            format!("{error}. It is ignored"),
+        )
+    };
+    read(&written.value).map_err(ignore).ok()
 }
 
 fn scale(reader: &mut Reader<'_>, service: &Section<'_, '_>, deploy: &mut Deploy) {
@@ -258,13 +269,21 @@ fn update_policy(reader: &mut Reader<'_>, deploy: &Section<'_, '_>, key: &str) -
     let action = reader.parsed(&section, "failure_action", |text| match text {
         "pause" => Ok(FailureAction::Pause),
         "continue" => Ok(FailureAction::Continue),
-        "rollback" if !rollback => Ok(FailureAction::Rollback),
-        _ if rollback => Err(format!(
-            "{text:?} is not an action of a rollback; expected pause or continue"
-        )),
+        "rollback" => Ok(FailureAction::Rollback),
         _ => Err(format!(
             "{text:?} is not an action; expected pause, continue or rollback"
         )),
+    });
+    let action = action.filter(|action| {
+        let is_circular = rollback && action.value == FailureAction::Rollback;
+        if is_circular {
+            reader.warning(
+                action.place,
+                section.path.key("failure_action"),
+                "a rollback that fails is paused, as in Swarm",
+            );
+        }
+        !is_circular
     });
     let order = reader.parsed(&section, "order", |text| match text {
         "stop-first" => Ok(UpdateOrder::StopFirst),

@@ -91,13 +91,7 @@ fn variable(reader: &mut Reader<'_>, name: &str, node: &Node, path: Path<'_>) ->
         reader.wrong(node, path, "a single value");
         return None;
     }
-    let value = reader.variable(node.place, name);
-    if value.is_none() {
-        let message =
-            format!("{name} has no value here and none in the environment; the image's own is removed");
-        reader.warning(node.place, path, message);
-    }
-    Some(value)
+    Some(reader.variable(node.place, name))
 }
 
 /// Whether a YAML reader that knows numbers and dates would give something else than the text.

@@ -39,7 +39,9 @@ pub(super) fn apply(reader: &mut Reader<'_>, root: &Section<'_, '_>, model: &mut
                         let message = format!("{name} is called {alias} by every service of {networks}");
                         reader.warning(link.place, path, message);
                     }
-                    Err(message) => reader.error(link.place, path, message),
+                    Err(message) => {
+                        reader.warning(link.place, path, format!("{message}; the link is ignored"))
+                    }
                 },
             }
         }

@@ -1,50 +1,132 @@
-//! Bind mounts whose source is on this machine: a small file is taken along as a config, or as a secret where its
-//! owner alone may read it; a directory is refused, since the nodes have neither. Paths that begin with `/` are the
-//! nodes' own.
+//! Bind mounts whose source is on this machine. The nodes do not have it, so each file is shipped as a config, or as a secret
+//! if only its owner may read it. Paths that begin with `/` are the nodes' own.
 
+use std::collections::BTreeMap;
 use std::fs::Metadata;
+use std::path::Path as FilePath;
 
 use shoal_proto::config::CONFIG_BYTES_MAX;
 use shoal_proto::secret::SECRET_BYTES_MAX;
 
 use super::Reader;
 use crate::compose::bounded::Unreadable;
-use crate::compose::model::{LocalFile, MountSource};
+use crate::compose::model::{LocalDirectory, LocalFile, MountSource};
 use crate::compose::path::Path;
-use crate::compose::tree::Node;
+use crate::compose::project::same_file;
+use crate::compose::source::Place;
 
 /// Bits of a file's mode that a task sees: readable, and executable where it was.
 const READABLE: u32 = 0o444;
 const EXECUTABLE: u32 = 0o111;
+/// Most files and subdirectories in a shipped directory. Each file is an object of the deploy and a mount of the container.
+const DIRECTORY_ENTRIES_MAX: usize = 200;
+/// Most bytes in a shipped directory.
+const DIRECTORY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The file behind a relative source.
-pub(super) fn file(
+/// The file or directory behind a relative source, which is mounted at `target`.
+pub(super) fn read(
     reader: &mut Reader<'_>,
-    item: &Node,
-    path: Path<'_>,
+    (place, path): (Place, Path<'_>),
     source: &str,
+    (target, read_only): (&str, bool),
 ) -> Option<MountSource> {
-    match take_along(reader, source) {
-        Ok(file) => {
-            let what = match file.owner {
-                Some(_) => "a secret (nobody but its owner may read it here)",
-                None => "a config",
+    let shipped = if reader.full_path(source).is_dir() {
+        directory(reader, source, read_only).map(MountSource::Directory)
+    } else {
+        take_along(reader, source).map(MountSource::File)
+    };
+    let warning = match &shipped {
+        Ok(MountSource::File(file)) => {
+            let what = if file.owner.is_some() {
+                "a secret (nobody but its owner may read it here)"
+            } else {
+                "a config"
             };
-            let message = format!(
+            format!(
                 "{source} is on this machine, so it is taken along as {what}, read-only; a change of it makes new tasks"
-            );
-            reader.warning(item.place, path, message);
-            Some(MountSource::File(file))
+            )
         }
+        Ok(_) => format!(
+            "{source} is on this machine, so its files are shipped read-only; add :ro to confirm that. {}",
+            volume_advice(source, target)
+        ),
         Err(why) => {
-            let message = format!(
-                "{source} {why}; use a named volume for data, configs: for files, or the absolute path of a \
-                 directory that every node has"
+            reader.error(
+                place,
+                path,
+                format!("{source} {why}. {}", volume_advice(source, target)),
             );
-            reader.error(item.place, path, message);
-            None
+            return None;
+        }
+    };
+    if !read_only {
+        reader.warning(place, path, warning);
+    }
+    shipped.ok()
+}
+
+/// How to replace a mount of this machine's `source` with a named volume.
+pub(in crate::compose) fn volume_advice(source: &str, target: &str) -> String {
+    let last = source
+        .split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_'))
+        .rfind(|part| !part.is_empty());
+    let name = last.unwrap_or("data");
+    format!("For data, write `- {name}:{target}` here, and add `{name}:` under the top-level volumes:")
+}
+
+fn directory(reader: &mut Reader<'_>, source: &str, read_only: bool) -> Result<LocalDirectory, String> {
+    let root = same_file(&reader.full_path(source));
+    if !read_only && same_file(&reader.full_path(".")).starts_with(&root) {
+        return Err(
+            "holds the whole project and is mounted writable, but nodes get only a read-only copy".to_owned(),
+        );
+    }
+    let (mut files, mut bytes) = (BTreeMap::new(), 0);
+    for relative in list_files(&root)? {
+        let file = take_along(reader, &format!("{}/{relative}", source.trim_end_matches('/')));
+        let file = file.map_err(|why| format!("cannot be shipped: {relative} {why}"))?;
+        bytes += file.bytes.len();
+        if bytes > DIRECTORY_BYTES_MAX {
+            return Err(format!(
+                "has more than the {DIRECTORY_BYTES_MAX} bytes that are shipped"
+            ));
+        }
+        files.insert(relative, file);
+    }
+    if files.is_empty() && !read_only {
+        return Err("is empty and mounted writable, but nodes get only a read-only copy".to_owned());
+    }
+    Ok(LocalDirectory {
+        source: source.to_owned(),
+        files,
+    })
+}
+
+/// The relative paths of the files below `root`, which is canonical. Symlinks are followed as long as they stay below it.
+fn list_files(root: &FilePath) -> Result<Vec<String>, String> {
+    let (mut files, mut directories, mut entries) = (Vec::new(), vec![String::new()], 0);
+    while let Some(prefix) = directories.pop() {
+        let failed = |error: std::io::Error| format!("cannot be shipped: ./{prefix}: {error}");
+        for entry in std::fs::read_dir(root.join(&prefix)).map_err(failed)? {
+            let name = entry.map_err(failed)?.file_name().into_string();
+            let relative = prefix.clone()
+                + &name.map_err(|name| format!("cannot be shipped: the name {name:?} is not UTF-8"))?;
+            entries += 1;
+            if entries > DIRECTORY_ENTRIES_MAX {
+                return Err(format!(
+                    "has more than the {DIRECTORY_ENTRIES_MAX} files and directories that are shipped"
+                ));
+            }
+            match same_file(&root.join(&relative)) {
+                real if !real.starts_with(root) => {
+                    return Err(format!("cannot be shipped: the symlink {relative} leaves it"));
+                }
+                real if real.is_dir() => directories.push(relative + "/"),
+                _ => files.push(relative),
+            }
         }
     }
+    Ok(files)
 }
 
 fn take_along(reader: &mut Reader<'_>, source: &str) -> Result<LocalFile, String> {
@@ -52,7 +134,7 @@ fn take_along(reader: &mut Reader<'_>, source: &str) -> Result<LocalFile, String
     let full = reader.full_path(source);
     let read = reader.files.read(&full, CONFIG_BYTES_MAX);
     let bytes = read.map_err(|error| match error {
-        Unreadable::Directory => "is a directory of this machine and would not be on the nodes".to_owned(),
+        Unreadable::Directory => "is a directory".to_owned(),
         Unreadable::NoFile => "is no file and no directory".to_owned(),
         Unreadable::TooLarge(limit) => format!("has more than the {limit} bytes that are taken along"),
         Unreadable::Failed(error) => failed(error),
@@ -115,6 +197,66 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use crate::compose::{Input, Options, convert, load};
+
+    fn mounting(folder: &std::path::Path, mounts: &str) -> Result<crate::compose::Converted, String> {
+        let text = format!("services: {{web: {{image: x, volumes: [{mounts}]}}}}");
+        let options = Options {
+            files: vec![Input::Text("c.yml".to_owned(), text)],
+            project_dir: Some(folder.to_path_buf()),
+            stack_name: Some("st".to_owned()),
+            ..Options::default()
+        };
+        let loaded = load(&options).map_err(|report| report.findings.sorted()[0].message.clone())?;
+        Ok(convert(&loaded.model, "st"))
+    }
+
+    #[test]
+    fn a_directory_is_shipped_file_by_file_and_another_mount_hides_its_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let conf = folder.path().join("conf");
+        fs::create_dir_all(conf.join("sub")).unwrap();
+        for (name, mode) in [("a", 0o644), ("hidden", 0o644), ("sub/key", 0o600)] {
+            fs::write(conf.join(name), name).unwrap();
+            fs::set_permissions(conf.join(name), fs::Permissions::from_mode(mode)).unwrap();
+        }
+        std::os::unix::fs::symlink("a", conf.join("link")).unwrap();
+        let converted = mounting(
+            folder.path(),
+            "'./conf/:/etc/app/:ro', '/etc/hosts:/etc/app/hidden'",
+        )
+        .unwrap();
+        let container = &converted.spec.services[0].template.container;
+        let mut configs: Vec<&str> = container
+            .configs
+            .iter()
+            .map(|used| used.file.path.as_str())
+            .collect();
+        configs.sort_unstable();
+        assert_eq!(configs, ["/etc/app/a", "/etc/app/link"]);
+        assert_eq!(container.secrets[0].file.path, "/etc/app/sub/key");
+        assert!(container.mounts[0].read_only && converted.writable_directories.is_empty());
+    }
+
+    #[test]
+    fn a_directory_that_looks_like_data_or_reaches_outside_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        for name in ["db", "out", "many"] {
+            fs::create_dir(folder.path().join(name)).unwrap();
+        }
+        std::os::unix::fs::symlink("/etc/passwd", folder.path().join("out/x")).unwrap();
+        (0..=200).for_each(|number| fs::write(folder.path().join(format!("many/{number}")), "").unwrap());
+        for (mount, wanted) in [
+            ("'./db:/data'", "is empty and mounted writable"),
+            ("'./db:/data'", "`- db:/data`"),
+            ("'./missing:/data'", "`- missing:/data`"),
+            ("'.:/src'", "holds the whole project"),
+            ("'./out:/x:ro'", "the symlink x leaves it"),
+            ("'./many:/x:ro'", "more than the 200 files"),
+        ] {
+            let error = mounting(folder.path(), mount).unwrap_err();
+            assert!(error.contains(wanted), "{error}");
+        }
+    }
 
     #[test]
     fn a_file_that_its_owner_alone_may_read_is_a_secret_with_its_owner_and_mode() {

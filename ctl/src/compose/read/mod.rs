@@ -37,6 +37,7 @@ use super::tree::{Entry, Map, Node, Scalar, Style};
 
 pub use super::bounded::Files;
 pub use environment::EnvFiles;
+pub(super) use local::volume_advice;
 
 /// What reading needs beside the tree.
 pub struct Reader<'a> {
@@ -137,11 +138,18 @@ fn on_failure(reader: &mut Reader<'_>, root: &Section<'_, '_>) -> Option<OnFailu
     action.map(|at| at.value)
 }
 
+/// Whether a service with these profiles is deployed.
+pub(super) fn is_active(profiles: &[String], active: &[String]) -> bool {
+    profiles.is_empty()
+        || active
+            .iter()
+            .any(|wanted| wanted == "*" || profiles.contains(wanted))
+}
+
 fn leave_out_inactive(model: &mut Model, active: &[String]) {
-    let is_active = |profile: &String| active.iter().any(|wanted| wanted == "*" || wanted == profile);
     let services = std::mem::take(&mut model.services);
     for (name, service) in services {
-        if service.profiles.is_empty() || service.profiles.iter().any(is_active) {
+        if is_active(&service.profiles, active) {
             model.services.insert(name, service);
         } else {
             model.inactive.insert(name, service.profiles);
@@ -264,7 +272,7 @@ impl Reader<'_> {
         self.value(node, path, read)
     }
 
-    /// As [`Reader::parsed`], for a value that is at hand already.
+    /// As [`Reader::parsed`], for a value that is at hand already. An empty text that `read` refuses counts as unset.
     pub fn value<T, E: Display>(
         &mut self,
         node: &Node,
@@ -283,6 +291,8 @@ impl Reader<'_> {
                 value,
                 place: node.place,
             }),
+            // As of `${NAME:-}`.
+            Err(_) if scalar.text.is_empty() => None,
             Err(error) => {
                 let message = match &scalar.template {
                     Some(template) => format!("{error} (from {template})"),
@@ -404,31 +414,32 @@ impl Reader<'_> {
         out
     }
 
-    /// Mode bits: octal with a leading zero or in quotes. A plain 440 would be decimal, which nobody means.
+    /// Mode bits. As for Docker, a plain number without a leading zero is decimal, and everything else is octal.
     pub fn file_mode(&mut self, of: &Section<'_, '_>, key: &str) -> Option<u32> {
-        let plain = of
-            .at(key)
-            .and_then(|(node, _)| node.as_scalar())
-            .is_some_and(|s| s.style == Style::Plain);
-        self.parsed(of, key, |text| {
-            let digits = text
-                .strip_prefix("0o")
-                .or_else(|| text.strip_prefix('0'))
-                .unwrap_or(text);
-            if plain && digits.len() == text.len() && text != "0" {
-                return Err(format!(
-                    "{text} is a decimal number; write 0{text} for octal mode bits"
-                ));
-            }
-            let digits = if digits.is_empty() { "0" } else { digits };
-            match u32::from_str_radix(digits, 8) {
-                Ok(mode) if mode <= 0o7777 => Ok(mode),
-                _ => Err(format!(
-                    "{text:?} is not a file mode; expected octal bits such as 0440"
-                )),
-            }
-        })
-        .map(|at| at.value)
+        /// Modes that are far more often meant as octal.
+        const USUAL: [u32; 14] = [
+            400, 440, 444, 500, 550, 555, 600, 640, 644, 660, 700, 755, 777, 1777,
+        ];
+        let (node, path) = of.at(key)?;
+        let is_decimal = node
+            .as_scalar()
+            .is_some_and(|scalar| scalar.style == Style::Plain && !scalar.text.starts_with('0'));
+        let mode = self
+            .value(node, path, |text| {
+                let mode =
+                    u32::from_str_radix(text.trim_start_matches("0o"), if is_decimal { 10 } else { 8 });
+                let mode = mode.ok().filter(|mode| *mode <= 0o7777);
+                mode.ok_or_else(|| format!("{text:?} is not a file mode; expected octal bits such as 0440"))
+            })?
+            .value;
+        if is_decimal && USUAL.contains(&mode) {
+            self.warning(
+                node.place,
+                path,
+                format!("{mode} is decimal and means 0{mode:o}; write 0{mode} for octal mode bits"),
+            );
+        }
+        Some(mode)
     }
 }
 

@@ -67,7 +67,11 @@ fn from_short(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, short: Short
             "z" | "Z" => relabel = true,
             "cached" | "delegated" | "consistent" => {}
             name if PROPAGATIONS.contains(&name) => propagation = name.to_owned(),
-            other => reader.error(item.place, path, format!("{other:?} is not an option of a mount")),
+            other => reader.warning(
+                item.place,
+                path,
+                format!("{other:?} is not an option of a mount, and is ignored"),
+            ),
         }
     }
     let source = match short.source {
@@ -84,7 +88,7 @@ fn from_short(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, short: Short
                     recursion: Recursion::default(),
                 }
             } else {
-                local::file(reader, item, path, &source)?
+                local::read(reader, (item.place, path), &source, (&short.target, read_only))?
             }
         }
         Some(source) if source.is_empty() => {
@@ -128,7 +132,10 @@ fn long(reader: &mut Reader<'_>, item: &Node, section: &Section<'_, '_>) -> Opti
             );
         }
     }
+    let read_only = reader.flag(section, "read_only").unwrap_or_default();
+    let local = source.as_ref().filter(|source| !source.starts_with('/'));
     let source = match kind.as_str() {
+        "bind" if local.is_some() => local::read(reader, (item.place, path), local?, (&target, read_only))?,
         "bind" => bind(reader, item, section, source)?,
         "volume" => named(reader, section, source),
         "tmpfs" => memory(reader, item, section, source)?,
@@ -144,7 +151,7 @@ fn long(reader: &mut Reader<'_>, item: &Node, section: &Section<'_, '_>) -> Opti
     };
     Some(Mount {
         target,
-        read_only: reader.flag(section, "read_only").unwrap_or_default(),
+        read_only,
         source,
     })
 }
@@ -163,9 +170,7 @@ fn bind(
         );
         return None;
     };
-    if !source.starts_with('/') {
-        return local::file(reader, item, section.path, &source);
-    }
+
     let mut bind = (String::new(), false, Recursion::default());
     if let Some(options) = reader.section(section, "bind") {
         let propagation = reader.parsed(&options, "propagation", |text| {
@@ -269,6 +274,10 @@ fn tmpfs(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Mount> 
     for option in options.split(',').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         let outcome = match name {
+            "size" if value.ends_with('%') => {
+                others.push(option);
+                Ok(())
+            }
             "size" => crate::values::bytes(value)
                 .map(|bytes| size_bytes = bytes)
                 .map_err(|e| e.to_string()),
@@ -280,8 +289,9 @@ fn tmpfs(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Mount> 
                 Ok(())
             }
             // What the Engine does in any case.
-            "rw" | "noexec" | "nosuid" | "nodev" => Ok(()),
-            "exec" | "suid" | "dev" => {
+            "defaults" | "rw" | "noexec" | "nosuid" | "nodev" => Ok(()),
+            "exec" | "suid" | "dev" | "atime" | "noatime" | "nodiratime" | "relatime" | "strictatime"
+            | "sync" | "async" => {
                 others.push(option);
                 Ok(())
             }

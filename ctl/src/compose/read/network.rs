@@ -41,6 +41,9 @@ pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Pat
             "labels",
         ],
     );
+    if network.owner == Owner::External {
+        return network;
+    }
     let driver = reader.parsed(&section, "driver", |text| match text {
         "overlay" | "bridge" | "default" | "" => Ok(text.to_owned()),
         "host" | "none" => Err(format!(
@@ -65,7 +68,7 @@ pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Pat
 }
 
 /// Where IPv6 addresses are from.
-const IPV6_SUBNET: &str = "IPv6 addresses of a network are from the cluster's own fd…/96; leave the subnet out and write \
+const IPV6_SUBNET: &str = "is ignored: IPv6 addresses come from the cluster's own fd…/96, with \
                            enable_ipv6: true";
 
 /// Every network is a bridge on each node, which takes options of a bridge only.
@@ -118,9 +121,8 @@ fn ipv4(reader: &mut Reader<'_>, section: &Section<'_, '_>) {
     };
     let place = entry.place;
     if reader.flag(section, "enable_ipv4") == Some(false) {
-        let message =
-            "every network has IPv4 addresses, and IPv6 ones beside them with enable_ipv6: true; take it out";
-        reader.error(place, section.path.key("enable_ipv4"), message);
+        let message = "is ignored: every network has IPv4 addresses, and enable_ipv6: true adds IPv6 ones";
+        reader.warning(place, section.path.key("enable_ipv4"), message);
     }
 }
 
@@ -148,21 +150,21 @@ fn ipam(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &mut Networ
         });
         let Some(subnet) = subnet else {
             if let Some(gateway) = gateway.filter(|_| config.map.get("subnet").is_none()) {
-                let message = "lies in a subnet, which the file does not name; add subnet: or take it out";
-                reader.error(gateway.place, config.path.key("gateway"), message);
+                let message = "is ignored without subnet:";
+                reader.warning(gateway.place, config.path.key("gateway"), message);
             }
             continue;
         };
         if subnet.value.contains(':') {
-            reader.error(subnet.place, config.path.key("subnet"), IPV6_SUBNET);
+            reader.warning(subnet.place, config.path.key("subnet"), IPV6_SUBNET);
         } else if network.subnet.is_empty() {
             network.subnet = subnet.value;
             network.gateway = gateway.map(|at| at.value).unwrap_or_default();
         } else {
-            reader.error(
+            reader.warning(
                 subnet.place,
                 path,
-                "a network has one subnet; make it larger instead",
+                "is ignored: a network has one subnet, so make the first one larger",
             );
         }
     }
@@ -236,9 +238,8 @@ pub(super) fn owner(
     if owner == Owner::External {
         for key in conflicts {
             if let Some(entry) = section.map.entry(key).filter(|entry| !entry.value.is_null()) {
-                let message =
-                    format!("{key}: cannot be set on something external; the one who makes it decides");
-                reader.error(entry.place, section.path.key(key), message);
+                let message = format!("{key}: has no effect on an external object");
+                reader.warning(entry.place, section.path.key(key), message);
             }
         }
     }

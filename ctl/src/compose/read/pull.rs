@@ -7,13 +7,23 @@ use crate::compose::build::Images;
 
 pub(super) fn read(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> PullPolicy {
     let written = reader.text_at(s, "pull_policy");
+    if let Some(written) = written
+        .as_ref()
+        .filter(|written| written.value == "build" && reader.images != Images::Built)
+    {
+        reader.warning(
+            written.place,
+            s.path.key("pull_policy"),
+            "counts as missing, since images are built only with --build",
+        );
+    }
     if let Some(written) = written.filter(|written| is_by_age(&written.value)) {
         let message = "counts as always, since nobody looks at how old the image of a node is";
         reader.warning(written.place, s.path.key("pull_policy"), message);
         return PullPolicy::Always;
     }
     reader
-        .parsed(s, "pull_policy", pull_policy(reader.images))
+        .parsed(s, "pull_policy", pull_policy)
         .map_or(PullPolicy::Missing, |at| at.value)
 }
 
@@ -24,13 +34,11 @@ fn is_by_age(policy: &str) -> bool {
     age || matches!(policy, "daily" | "weekly" | "refresh")
 }
 
-fn pull_policy(images: Images) -> impl Fn(&str) -> Result<PullPolicy, String> {
-    move |text| match text {
+fn pull_policy(text: &str) -> Result<PullPolicy, String> {
+    match text {
         "always" => Ok(PullPolicy::Always),
-        "missing" | "if_not_present" => Ok(PullPolicy::Missing),
+        "missing" | "if_not_present" | "build" => Ok(PullPolicy::Missing),
         "never" => Ok(PullPolicy::Never),
-        "build" if images == Images::Built => Ok(PullPolicy::Missing),
-        "build" => Err("images are built only with --build".to_owned()),
         _ => Err(format!(
             "{text:?} is not a pull policy; expected always, missing or never"
         )),

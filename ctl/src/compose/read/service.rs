@@ -66,7 +66,7 @@ pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Pat
         networks,
         network_mode,
         depends_on: depends_on(reader, s),
-        container_name: reader.text(s, "container_name"),
+        container_name: reader.text(s, "container_name").filter(|name| !name.is_empty()),
         profiles: reader.texts(s, "profiles"),
         deploy: deploy::read(reader, s),
     };
@@ -112,6 +112,8 @@ fn switches(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Switches {
 }
 
 fn signal(text: &str) -> Result<String, String> {
+    let upper = text.to_ascii_uppercase();
+    let text = if upper.starts_with("SIG") { &upper } else { text };
     let name = text.strip_prefix("SIG").unwrap_or(text);
     let number = text.parse::<u8>().is_ok_and(|number| (1..=64).contains(&number));
     let known = name
@@ -133,6 +135,9 @@ fn oom_score(text: &str) -> Result<i64, String> {
 }
 
 pub(super) fn platform(text: &str) -> Result<Platform, String> {
+    if ["amd64", "x86_64", "arm64", "aarch64", "arm"].contains(&text) {
+        return platform(&format!("linux/{text}"));
+    }
     let mut parts = text.split('/');
     let os = parts.next().unwrap_or_default().to_owned();
     let arch = parts.next().unwrap_or_default().to_owned();
@@ -156,7 +161,7 @@ fn health(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<HealthCheck> {
                 let words = reader.texts(&section, "test");
                 let known = matches!(
                     words.first().map(String::as_str),
-                    Some("NONE" | "CMD" | "CMD-SHELL")
+                    None | Some("NONE" | "CMD" | "CMD-SHELL")
                 );
                 if !known {
                     reader.error(
@@ -165,7 +170,7 @@ fn health(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<HealthCheck> {
                         "a list begins with NONE, CMD or CMD-SHELL; a text needs no list",
                     );
                 }
-                Some(words)
+                Some(plain_test(words))
             }
             Value::Map(_) => {
                 reader.wrong(node, path, "a command");
@@ -202,6 +207,18 @@ fn health(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<HealthCheck> {
     })
 }
 
+/// The Engine ignores words after `NONE`, and passes further words after a `CMD-SHELL` line to the shell as arguments.
+fn plain_test(mut words: Vec<String>) -> Vec<String> {
+    match words.first().map(String::as_str) {
+        Some("NONE") => words.truncate(1),
+        Some("CMD-SHELL") if words.len() > 2 => {
+            drop(words.splice(..1, ["CMD", "/bin/sh", "-c"].map(str::to_owned)))
+        }
+        _ => {}
+    }
+    words
+}
+
 pub(super) fn hosts(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<(String, String)> {
     let Some(section) = reader.section(s, "extra_hosts") else {
         return Vec::new();
@@ -223,7 +240,11 @@ pub(super) fn hosts(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<(String
 
 fn dns(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> DnsConfig {
     let mut nameservers = Vec::new();
-    for server in reader.texts_at(s, "dns") {
+    for server in reader
+        .texts_at(s, "dns")
+        .into_iter()
+        .filter(|server| !server.value.is_empty())
+    {
         match server.value.parse::<std::net::IpAddr>() {
             Ok(_) => nameservers.push(server.value),
             Err(_) => reader.error(
@@ -344,11 +365,12 @@ fn network_mode(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<At<Netwo
     let mode = match node.as_scalar().map(|scalar| scalar.text.as_str()) {
         Some("host") => NetworkMode::Host,
         Some("none") => NetworkMode::None,
-        Some(mode @ ("bridge" | "default")) => {
+        Some("") => return None,
+        Some(mode) if !mode.contains(':') => {
             reader.warning(
                 node.place,
                 path,
-                format!("{mode} means the stack's default network here"),
+                format!("{mode} is ignored, as in Swarm; the service is on its networks: or the stack's default network"),
             );
             return None;
         }
@@ -362,11 +384,12 @@ fn network_mode(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<At<Netwo
         }
     };
     if let Some(networks) = s.map.entry("networks").filter(|entry| !entry.value.is_null()) {
-        reader.error(
+        reader.warning(
             networks.place,
             s.path.key("networks"),
-            "networks: and network_mode: exclude each other",
+            "network_mode: is ignored beside networks:, as in Swarm",
         );
+        return None;
     }
     Some(At {
         value: mode,

@@ -105,7 +105,7 @@ impl Bench {
             conflict.is_none(),
             "a conflict without another writer: {conflict:?}"
         );
-        self.ring.push(applied.index, applied.events);
+        self.ring.push(applied.index, Default::default(), applied.events);
     }
 
     /// What happened since an index.

@@ -169,7 +169,8 @@ fn required_volumes(state: &State, task: &Task, template: &TaskTemplate) -> Vec<
     let was_there = |volume: &Arc<Volume>| {
         Some(volume.node) == task.plan.node && volume.meta.created_at < restore.restored_at
     };
-    let names = node_bound(template).filter(|name| state.volumes_named(name).any(was_there));
+    let names =
+        node_bound(template).filter(|name| !name.contains("{{") && state.volumes_named(name).any(was_there));
     names.map(str::to_owned).collect()
 }
 

@@ -72,7 +72,7 @@ pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> Step {
         let own = heard.next_if(|(id, _)| *id == node.id);
         let verdict = match own {
             Some((_, own)) => judge_heard(node, own, spec, now),
-            None => judge_unheard(node, seen.led_since(), spec, now),
+            None => judge_unheard(node, seen, spec, now),
         };
         if let Some(at) = verdict.look_again {
             step.wake_by(at);
@@ -142,16 +142,24 @@ fn judge_heard(node: &Node, heard: &SeenNode, spec: &ClusterSpec, now: Timestamp
 }
 
 /// Missing knowledge means wait; only a node that was up in the state can be found missing.
-fn judge_unheard(node: &Node, led_since: Timestamp, spec: &ClusterSpec, now: Timestamp) -> Verdict {
+fn judge_unheard(node: &Node, seen: &Seen, spec: &ClusterSpec, now: Timestamp) -> Verdict {
     if matches!(node.status.state, NodeState::Unknown | NodeState::Down) {
         return stays(node, None);
     }
-    let limit_ms = silence_max_ms(spec).saturating_mul(NEW_LEADER_FACTOR);
+    let (led_since, usual_ms) = (seen.led_since(), silence_max_ms(spec));
+    // A host whose manager and agent are both silent has failed, and most likely caused the election.
+    let factor = if seen.is_manager_unreachable(node.id) {
+        1
+    } else {
+        NEW_LEADER_FACTOR
+    };
+    let limit_ms = usual_ms.saturating_mul(factor);
     let deadline = led_since + limit_ms;
     if now >= deadline {
         down(node, limit_ms)
     } else {
-        stays(node, Some(deadline))
+        let early = Some(led_since + usual_ms).filter(|at| node.plan.manager.is_some() && *at > now);
+        stays(node, early.or(Some(deadline)))
     }
 }
 

@@ -19,6 +19,7 @@ pub struct Seen {
     led_since: Timestamp,
     nodes: BTreeMap<NodeId, SeenNode>,
     tasks: BTreeMap<TaskId, Progress>,
+    unreachable_managers: Vec<NodeId>,
 }
 
 /// What was heard of one node.
@@ -96,7 +97,19 @@ impl Seen {
             led_since: now,
             nodes: BTreeMap::new(),
             tasks: BTreeMap::new(),
+            unreachable_managers: Vec::new(),
         }
+    }
+
+    /// Records the nodes whose manager does not respond to Raft.
+    pub fn set_unreachable_managers(&mut self, nodes: Vec<NodeId>) {
+        self.unreachable_managers = nodes;
+    }
+
+    /// Whether the manager on a node does not respond to Raft.
+    #[must_use]
+    pub fn is_manager_unreachable(&self, node: NodeId) -> bool {
+        self.unreachable_managers.contains(&node)
     }
 
     /// When this leader began.

@@ -9,6 +9,7 @@ use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::network::{Network, ingress_network, way_out};
 use shoal_proto::node::Node;
 use shoal_proto::overlay::{OVERLAY_IDENTIFIER, OVERLAY_PORT};
+use shoal_proto::placeholder::{Piece, pieces};
 use shoal_proto::prefix::Prefix;
 use shoal_proto::service::{EndpointMode, NetworkTarget, Service, SlotKey, TaskTemplate};
 use shoal_proto::subnet::Subnet;
@@ -19,6 +20,9 @@ use crate::allocator::address::networks_named;
 use crate::orchestrator::evict::is_lost;
 use crate::orchestrator::slot::is_open;
 use crate::state::{Event, Object, ObjectKey, State};
+
+/// The length of a container's default hostname.
+const SHORT_ID_CHARS: usize = 12;
 
 /// What a node must know at the state's index.
 #[must_use]
@@ -251,6 +255,11 @@ impl<'a> Sight<'a> {
             },
             node,
             aliases: template.map(|of| self.aliases(of)).unwrap_or_default(),
+            names: self.own_names(
+                task,
+                of,
+                template.and_then(|template| template.container.hostname.as_deref()),
+            ),
             mesh: mesh.filter(|network| addresses.contains_key(network)),
             addresses,
             state: if answers && takes_connections(task) {
@@ -259,6 +268,32 @@ impl<'a> Sight<'a> {
                 EndpointState::Aside
             },
         })
+    }
+
+    /// The task's hostname, and its short container id while it gets connections. A hostname is left out if it uses a
+    /// placeholder whose value may have changed since the container was created.
+    fn own_names(&self, task: &Task, service: &view::Service, hostname: Option<&str>) -> Vec<String> {
+        let value = |piece| match piece {
+            Piece::Text(text) => Some(text.to_owned()),
+            Piece::Value(".Service.ID") => Some(task.plan.service.to_string()),
+            Piece::Value(".Service.Name") => Some(service.name.clone()),
+            Piece::Value(".Node.ID") => task.plan.node.map(|node| node.to_string()),
+            Piece::Value(".Node.Hostname") => Some(self.state.node(task.plan.node?)?.name().into_owned()),
+            Piece::Value(".Task.ID") => Some(task.id.to_string()),
+            Piece::Value(".Task.Name") => Some(format!("{}.{}.{}", service.name, task.plan.slot, task.id)),
+            Piece::Value(".Task.Slot") => Some(task.plan.slot.to_string()),
+            Piece::Value(_) | Piece::Label(_) => None,
+        };
+        let hostname = hostname.and_then(|text| {
+            pieces(text)
+                .ok()?
+                .into_iter()
+                .map(value)
+                .collect::<Option<String>>()
+        });
+        let container = task.status.container.as_ref().filter(|_| takes_connections(task));
+        let short_id = container.map(|id| id.to_string().chars().take(SHORT_ID_CHARS).collect());
+        hostname.into_iter().chain(short_id).collect()
     }
 
     /// Whether a network is one of [`Self::networks`].

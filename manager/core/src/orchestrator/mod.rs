@@ -37,10 +37,13 @@ use draft::Draft;
 use scope::Scope;
 use slot::Facts;
 
-use crate::state::State;
+use crate::state::{ObjectKey, State};
 
 /// Slots of one service that one step fills at most.
 pub const CREATE_MAX: usize = 500;
+
+/// How often a removed service checks whether its dependents have stopped.
+const DEPENDENTS_POLL_MS: u64 = 250;
 
 /// Which slots a service should have.
 #[derive(Debug, Default)]
@@ -192,6 +195,9 @@ fn dismiss(draft: &mut Draft<'_>, facts: &Facts<'_>, surplus: &Surplus) {
 }
 
 fn remove_all(draft: &mut Draft<'_>, service: ServiceId) {
+    if dependents_are_stopping(draft, service) {
+        return draft.wake_by(draft.now + DEPENDENTS_POLL_MS);
+    }
     let tasks: Vec<&Arc<Task>> = draft.state.tasks_of_service(service).collect();
     for task in tasks {
         if draft.is_full() {
@@ -199,6 +205,40 @@ fn remove_all(draft: &mut Draft<'_>, service: ServiceId) {
         }
         draft.stop_at_once(task.id, DesiredState::Remove, Reason::ServiceRemoved);
     }
+}
+
+/// Whether a service that depends on this one was removed with it and still has a task, within that task's time to stop.
+fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
+    let state = draft.state;
+    let Some(service) = state.service(id) else {
+        return false;
+    };
+    let members = service
+        .stack
+        .into_iter()
+        .flat_map(|stack| state.stack_members(stack));
+    let others = members.filter_map(|key| match key {
+        ObjectKey::Service(other) if *other != id => state.service(*other),
+        _ => None,
+    });
+    let is_dependent = |other: &&Arc<Service>| {
+        other.removed_at == service.removed_at
+            && other
+                .settings
+                .depends_on
+                .iter()
+                .any(|on| on.service == service.name)
+    };
+    others
+        .filter(is_dependent)
+        .flat_map(|other| state.tasks_of_service(other.id))
+        .any(|task| {
+            let is_overdue = task
+                .plan
+                .stop_since
+                .is_some_and(|since| since + slot::stop_limit_ms(state, task) <= draft.now);
+            evict::runs(state, task) && !is_overdue
+        })
 }
 
 #[cfg(test)]

@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use shoal_proto::dependency::Condition;
+use shoal_proto::object::Actor;
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Mode, Service, Slot};
-use shoal_proto::stack::StackRevision;
+use shoal_proto::stack::{ROLLED_BACK_BY, StackRevision};
 use shoal_proto::task::{Task, TaskState};
 use shoal_proto::time::Timestamp;
 use shoal_proto::update::{Approval, Direction, Rollout, RolloutState};
@@ -71,6 +72,9 @@ fn judge_one(
     good: Good,
 ) -> Verdict {
     let failed = |why: Reason| Verdict::Failed(service.name.clone(), why);
+    if let Some(operator) = rolled_back_by(state, revision, service) {
+        return failed(Reason::Operator(format!("{ROLLED_BACK_BY}{operator}")));
+    }
     if let Some(rollout) = &service.rollout {
         // Trouble of the very moment at which a way back begins is its cause.
         let from = revision.created_at + u64::from(revision.restores.is_some());
@@ -128,6 +132,22 @@ fn judge_one(
         return failed(why);
     }
     good_or_going(found.is_all_that_lacks())
+}
+
+/// The operator who rolled the service back from the content that the stack's revision gave it.
+fn rolled_back_by<'s>(state: &'s State, revision: &StackRevision, service: &Service) -> Option<&'s str> {
+    service
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.direction == Direction::Rollback)?;
+    let (deployed, wanted) = (
+        state.revision(*revision.services.get(&service.id)?)?,
+        state.revision(service.revision)?,
+    );
+    match &wanted.meta.cause.actor {
+        Actor::Operator(name) if wanted.digest != deployed.digest => Some(name),
+        _ => None,
+    }
 }
 
 /// Whether each slot ended well and gets no other task, or has run for as long as updates are watched.

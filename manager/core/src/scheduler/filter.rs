@@ -190,7 +190,7 @@ impl<'a> Request<'a> {
         if supported >= level::CURRENT {
             return None;
         }
-        let level = *self.level.get_or_init(|| level::required(self.template));
+        let level = *self.level.get_or_init(|| required_level(self.template));
         (level > supported).then_some(Obstacle::AgentTooOld { level })
     }
 
@@ -321,7 +321,7 @@ pub fn availability(node: &Node) -> Option<Obstacle> {
     if node.plan.removing_since.is_some() || node.plan.availability == Availability::Drain {
         return Some(Obstacle::Drained);
     }
-    if node.status.state != NodeState::Ready {
+    if node.status.state != NodeState::Ready || node.full_disk().is_some() {
         return Some(Obstacle::NotReady);
     }
     (node.plan.availability == Availability::Pause).then_some(Obstacle::Paused)
@@ -339,6 +339,21 @@ fn availabilities(node: &Node) -> Vec<Obstacle> {
         _ => {}
     }
     found
+}
+
+/// Agents of level 1 reject a placeholder in a volume's name.
+fn required_level(template: &TaskTemplate) -> u32 {
+    let mut names = template
+        .container
+        .mounts
+        .iter()
+        .filter_map(|mount| mount.volume());
+    let by_names = if names.any(|name| name.contains("{{")) {
+        2
+    } else {
+        level::FIRST
+    };
+    level::required(template).max(by_names)
 }
 
 fn parsed(text: &str) -> Parsed {

@@ -1,7 +1,7 @@
 //! Where the data of named local volumes binds a task to. Data never starts empty on another node unasked.
 //! Looks only; the volume objects are made when a task is placed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::container::MountKind;
 use shoal_proto::id::{NodeId, ServiceId};
@@ -79,7 +79,46 @@ pub fn home_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Option<No
         is_there && volume.restored_at > Some(before) && !is_anothers(volume.node)
     });
     let newest = brought_back.max_by_key(|volume| (volume.restored_at, volume.id));
-    Some(newest.map_or(home, |volume| volume.node))
+    // Deleting the records of a removed node's volumes is how an operator lets the slot start empty.
+    let is_abandoned = state.node(home).is_none() && volumes().all(|volume| volume.node != home);
+    newest
+        .map(|volume| volume.node)
+        .or((!is_abandoned).then_some(home))
+}
+
+/// The volumes on a node that a replicated service or job still needs, with the names of those services.
+#[must_use]
+pub fn needed_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
+    let held: BTreeSet<&str> = state
+        .volumes_on_node(node)
+        .map(|volume| volume.name.as_str())
+        .collect();
+    let mut needed = BTreeMap::new();
+    for service in state
+        .services()
+        .filter(|service| service.removed_at.is_none() && service.settings.mode.scale().is_some())
+    {
+        let Some(template) = state
+            .revision(service.revision)
+            .map(|revision| &revision.template)
+        else {
+            continue;
+        };
+        let is_home = || {
+            state
+                .slots_of(service.id)
+                .any(|slot| home_of(state, slot, template) == Some(node))
+        };
+        let is_only_copy = |name: &str| {
+            state
+                .volumes_named(name)
+                .all(|volume| volume.node == node || state.node(volume.node).is_none())
+        };
+        let names =
+            node_bound(template).filter(|name| held.contains(name) && (is_only_copy(name) || is_home()));
+        needed.extend(names.map(|name| (name, service.name.as_str())));
+    }
+    needed
 }
 
 /// A volume of the template that is being copied from or to `node`, or between any nodes if `node` is `None`.

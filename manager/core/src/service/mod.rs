@@ -12,9 +12,9 @@ pub mod revise;
 pub mod settings;
 pub mod steer;
 pub mod stop;
-pub mod validate;
 
 use shoal_proto::service::Service;
+pub use shoal_proto::validate;
 
 use crate::state::Group;
 

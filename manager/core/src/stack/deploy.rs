@@ -2,6 +2,7 @@
 //! what is as asked for stays untouched.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use shoal_proto::id::{ConfigId, SecretId, ServiceId, StackId};
 use shoal_proto::object::Meta;
@@ -13,9 +14,11 @@ use super::draft::{Asker, Draft, StackPlan, Telling, each_in_turn};
 use super::{drift, history, outcome, settings};
 use crate::content::{Bytes, ContentId, put_changed, put_new};
 use crate::network;
+use crate::orchestrator::evict::lost_since;
 use crate::plan::{Done, Ground, Plan, Refused};
 use crate::service::{depends, revise};
-use crate::state::{Group, Guard, ObjectKey, fold_name};
+use crate::state::limit::TRANSACTION_OBJECTS_MAX;
+use crate::state::{Group, Guard, ObjectKey, State, fold_name};
 
 /// What is asked for.
 #[derive(Debug, Clone, Copy)]
@@ -44,10 +47,20 @@ pub enum Prune {
 pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, Refused> {
     let spec = order.spec;
     check_names(spec)?;
-    let stored = plan.state.stack_named(&spec.name).cloned();
-    let mut stack = match stored {
-        Some(stored) => Stack::clone(&stored),
-        None => new_stack(plan.ids.stack(plan.now), spec),
+    let mut former_history = Vec::new();
+    let mut stack = match (
+        plan.state.stack_named(&spec.name),
+        held_by_lost_nodes(plan.state, &spec.name),
+    ) {
+        (Some(stored), _) => Stack::clone(stored),
+        (None, Some(removed)) => {
+            former_history = plan.state.only_named_by(&removed.revisions, &[]);
+            Stack {
+                meta: removed.meta.clone(),
+                ..new_stack(removed.id, spec)
+            }
+        }
+        (None, None) => new_stack(plan.ids.stack(plan.now), spec),
     };
     outcome::close(&mut stack, plan.state, plan.now);
     let mut draft = Draft::new(plan, order.asker, stack.id);
@@ -82,8 +95,42 @@ pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, 
         on_failure: spec.on_failure.unwrap_or_else(|| on_failure(&draft)),
         outcome: Some(history::begun(plan.now)),
     };
-    history::add(&mut draft.group, plan.state, stack, revision);
+    for orphan in former_history {
+        draft.group.delete(orphan);
+    }
+    check_size(&draft.group)?;
+    if history::add(&mut draft.group, plan.state, stack, revision) == 1 && number > 1 {
+        draft.warnings.push("the stack is too large to keep its previous revision, so it cannot be rolled back as a whole; split it into smaller stacks".to_owned());
+    }
     Ok(draft.finish(number))
+}
+
+/// A removed stack of this name that remains only because nodes with its tasks are down. A deploy takes it over, with its
+/// networks, secrets and configs, because those nodes may never return.
+fn held_by_lost_nodes<'s>(state: &'s State, name: &str) -> Option<&'s Arc<Stack>> {
+    state.stacks().find(|stack| {
+        let tasks = state.stack_members(stack.id).filter_map(|key| match key {
+            ObjectKey::Service(id) => Some(state.tasks_of_service(*id)),
+            _ => None,
+        });
+        let mut tasks = tasks.flatten().peekable();
+        stack.removed_at.is_some()
+            && stack.name.eq_ignore_ascii_case(name)
+            && tasks.peek().is_some()
+            && tasks.all(|task| lost_since(state, task).is_some())
+    })
+}
+
+/// `group` holds every change of the deploy except that of the stack itself.
+fn check_size(group: &Group) -> Result<(), Refused> {
+    let objects = group.changes.len() + 1;
+    if objects <= TRANSACTION_OBJECTS_MAX {
+        return Ok(());
+    }
+    Err(Ground::Limit.refuse(format!(
+        "this deploy changes {objects} objects, and the limit is {TRANSACTION_OBJECTS_MAX}: a service counts as two, and a \
+         network, secret or config as one. Split the stack, or deploy it in parts with --only"
+    )))
 }
 
 /// The whole goes back if a service that changes would by itself.

@@ -472,3 +472,27 @@ fn a_rollback_makes_what_is_gone_again_in_the_order_of_its_dependencies() {
     house.rollback(1, RollbackScope::Content).unwrap();
     assert_eq!(waits_for(&house, "shop_app"), ["shop_db", "shop_migrate"]);
 }
+
+#[test]
+fn the_largest_stack_can_be_rolled_back_and_a_larger_one_is_told_the_limit() {
+    let stack = |count: usize, image: &str| StackSpec {
+        name: "shop".to_owned(),
+        services: (0..count)
+            .map(|number| service(&format!("shop_s{number}"), image))
+            .collect(),
+        ..StackSpec::default()
+    };
+    let mut house = House::new();
+    let refused = house
+        .deploy(&stack(500, "app:1"), Prune::Services)
+        .unwrap_err()
+        .to_string();
+    assert!(
+        refused.contains("1001 objects") && refused.contains("a service counts as two"),
+        "{refused}"
+    );
+    for image in ["app:1", "app:2"] {
+        house.deploy(&stack(499, image), Prune::Services).unwrap();
+    }
+    assert_eq!(house.stack().revisions.len(), 2);
+}

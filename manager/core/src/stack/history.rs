@@ -82,8 +82,8 @@ pub(super) const fn begun(now: Timestamp) -> Outcome {
 const REST_BYTES: usize = 64 * 1024;
 
 /// Puts the stack with one more revision into a group that holds everything else, and forgets the oldest ones that are too
-/// many, too large, or have no room beside what changes.
-pub(super) fn add(group: &mut Group, state: &State, mut stack: Stack, revision: StackRevision) {
+/// many, too large, or have no room beside what changes. Returns how many revisions are kept.
+pub(super) fn add(group: &mut Group, state: &State, mut stack: Stack, revision: StackRevision) -> usize {
     stack.revisions.push(revision);
     let surplus = stack.revisions.len().saturating_sub(STACK_REVISIONS_MAX);
     let mut dropped: Vec<StackRevision> = stack.revisions.drain(..surplus).collect();
@@ -95,11 +95,13 @@ pub(super) fn add(group: &mut Group, state: &State, mut stack: Stack, revision: 
     for orphan in state.only_named_by(&dropped, &stack.revisions) {
         group.delete(orphan);
     }
+    let kept = stack.revisions.len();
     group.put(stack);
+    kept
 }
 
 fn stored_bytes(what: &impl Serialize) -> usize {
-    rmp_serde::to_vec_named(what)
+    rmp_serde::to_vec(what)
         .expect("stacks and groups are made of plain data")
         .len()
 }

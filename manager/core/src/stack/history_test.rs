@@ -40,15 +40,15 @@ fn a_stack_forgets_its_oldest_revisions_and_what_only_they_named() {
 #[test]
 fn the_history_of_a_large_stack_is_bounded_by_its_bytes() {
     let (mut house, mut spec) = house_with_shop();
-    let more = (0..200).map(|number| service(&format!("shop_s{number}"), "nginx:1"));
+    let more = (0..490).map(|number| service(&format!("shop_s{number}"), "nginx:1"));
     spec.services.extend(more);
-    for number in 0..9 {
+    for number in 0..12 {
         spec.services[0].template.container.image = format!("nginx:{number}");
         house.deploy(&spec, Prune::Nothing).unwrap();
     }
     let kept = numbers(&house);
     assert!(
-        kept.len() > 2 && kept.len() < 9 && kept.ends_with(&[9, 10]),
+        kept.len() > 2 && kept.len() < 12 && kept.ends_with(&[12, 13]),
         "{kept:?}"
     );
     assert!(stored_bytes(house.stack()) <= STACK_HISTORY_BYTES_MAX);
@@ -75,9 +75,9 @@ fn the_history_makes_room_for_a_deployment_that_changes_everything() {
     let (mut house, mut spec) = house_with_shop();
     let more = (0..130).map(|number| service(&format!("shop_s{number}"), "nginx:1"));
     spec.services.extend(more);
-    for number in 0..5 {
+    for number in 0..16 {
         for service in &mut spec.services {
-            service.template.container.env = vec![format!("N={number}{}", "x".repeat(5_000))];
+            service.template.container.env = vec![format!("N={number}{}", "x".repeat(6_000))];
         }
         let planned = house.order(&spec, Prune::Nothing, Telling::Outcome).unwrap();
         let groups = vec![planned.group.clone()];
@@ -88,5 +88,5 @@ fn the_history_makes_room_for_a_deployment_that_changes_everything() {
         );
         house.carry_out(planned);
     }
-    assert!(numbers(&house).len() < 6, "{:?}", numbers(&house));
+    assert!(numbers(&house).len() < 17, "{:?}", numbers(&house));
 }

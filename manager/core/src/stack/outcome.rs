@@ -40,7 +40,10 @@ pub fn follow(state: &State, ids: &mut IdSource, now: Timestamp, stack: &Stack) 
             Verdict::Going => None,
             Verdict::Converged => Some(note(OutcomeState::Converged, None)),
             Verdict::Failed(service, why) => {
-                let back = newest.on_failure == OnFailure::Rollback && last_good(stack).is_some();
+                // An operator who rolls one service back has taken over.
+                let is_automatic = !matches!(why, Reason::Operator(_));
+                let back =
+                    is_automatic && newest.on_failure == OnFailure::Rollback && last_good(stack).is_some();
                 let next = if back {
                     OutcomeState::TurnsBack
                 } else {

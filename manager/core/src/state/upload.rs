@@ -31,6 +31,28 @@ impl State {
         (due, next)
     }
 
+    /// The unused blobs to delete early, oldest first, so that `bytes` more fit within the limit. Empty if they fit already,
+    /// or would not fit even then.
+    #[must_use]
+    pub fn blobs_to_evict(&self, bytes: u64) -> Vec<Digest> {
+        let mut excess = (self.blobs_bytes() + bytes).saturating_sub(BLOBS_BYTES_MAX);
+        let mut unused: Vec<_> = self
+            .blobs
+            .entries()
+            .filter(|(digest, _)| excess > 0 && self.blob_holder(digest).is_none())
+            .collect();
+        unused.sort_by_key(|(_, blob)| blob.touched_at);
+        let mut evicted = Vec::new();
+        for (digest, blob) in unused {
+            evicted.push(*digest);
+            excess = excess.saturating_sub(blob.total_bytes);
+            if excess == 0 {
+                return evicted;
+            }
+        }
+        Vec::new()
+    }
+
     /// Whether this piece can be taken.
     pub(super) fn check_chunk(&self, chunk: &Chunk) -> Result<(), Conflict> {
         let length = chunk.bytes.0.len() as u64;

@@ -132,3 +132,27 @@ fn bytes_never_show_when_a_change_is_printed() {
         "{printed}"
     );
 }
+
+#[test]
+fn unused_content_makes_room_for_new_content() {
+    let mut fixture = Fixture::new();
+    let size = BLOB_BYTES_MAX as u64;
+    let begin = |number: u64| Chunk {
+        digest: Digest::of(&number.to_be_bytes()),
+        total_bytes: size,
+        offset: 0,
+        bytes: vec![0].into(),
+    };
+    assert_eq!(fixture.state.blobs_to_evict(size), []);
+    let refused = (0..)
+        .find(|number| upload(&mut fixture, begin(*number)).is_err())
+        .unwrap();
+    let evicted = fixture.state.blobs_to_evict(size);
+    assert_eq!(evicted.len(), 1);
+    fixture
+        .group(|group| {
+            group.change(Change::BlobDelete(evicted[0]));
+        })
+        .unwrap();
+    upload(&mut fixture, begin(refused)).unwrap();
+}

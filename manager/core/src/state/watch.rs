@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId, StackId};
 use shoal_proto::object::Kind;
+use shoal_proto::time::Timestamp;
 
+use super::State;
 use super::event::Event;
 use super::object::Object;
 
@@ -19,6 +21,10 @@ pub struct Ring {
     forgotten: u64,
     newest: u64,
     entries: VecDeque<(u64, Arc<[Event]>)>,
+    /// The time of each of `entries`.
+    times: VecDeque<Timestamp>,
+    /// The time of the entry at `forgotten`.
+    forgotten_at: Timestamp,
 }
 
 /// What several entries changed, in order. Shared by all who ask: to copy it for each of many nodes takes long.
@@ -64,21 +70,47 @@ impl Ring {
             forgotten: index,
             newest: index,
             entries: VecDeque::new(),
+            times: VecDeque::new(),
+            forgotten_at: Timestamp::ZERO,
         }
     }
 
+    /// An empty ring that begins after a snapshot of `state`.
+    #[must_use]
+    pub fn after(state: &State, events_max: usize) -> Self {
+        Self {
+            forgotten_at: state.newest_time(),
+            ..Self::new(state.index(), events_max)
+        }
+    }
+
+    /// The time of the entry at `index`, while the ring has it.
+    #[must_use]
+    pub fn time_of(&self, index: u64) -> Option<Timestamp> {
+        let position = self.entries.binary_search_by_key(&index, |(at, _)| *at).ok()?;
+        self.times.get(position).copied()
+    }
+
+    /// The time up to which events were discarded. Zero if none were.
+    #[must_use]
+    pub fn discarded_until(&self) -> Timestamp {
+        self.forgotten_at
+    }
+
     /// Takes the events of one applied entry, oldest out first. An entry without events only moves the index.
-    pub fn push(&mut self, index: u64, events: Vec<Event>) {
+    pub fn push(&mut self, index: u64, at: Timestamp, events: Vec<Event>) {
         self.newest = index;
         if !events.is_empty() {
             self.events += events.len();
             self.entries.push_back((index, events.into()));
+            self.times.push_back(at);
         }
         while self.events > self.events_max {
             let Some((index, events)) = self.entries.pop_front() else {
                 return;
             };
             self.forgotten = index;
+            self.forgotten_at = self.times.pop_front().unwrap_or_default();
             self.events -= events.len();
         }
     }

@@ -22,7 +22,7 @@ fn filled(events_max: usize) -> (Ring, u64) {
             password: String::new(),
         });
         let applied = fixture.groups(vec![group]);
-        ring.push(applied.index, applied.events);
+        ring.push(applied.index, fixture.now, applied.events);
     }
     (ring, first)
 }
@@ -89,7 +89,7 @@ fn a_watcher_is_told_only_of_what_concerns_it_and_also_of_what_leaves_its_sight(
     let mut group = Group::new();
     group.delete(read);
     let applied = fixture.groups(vec![group]);
-    ring.push(applied.index, applied.events.clone());
+    ring.push(applied.index, fixture.now, applied.events.clone());
     let told = |interest: Interest| match ring.since(applied.index - 2, &interest) {
         Since::Events { events, .. } => events.len(),
         Since::Resync { .. } => panic!("the ring reaches back"),

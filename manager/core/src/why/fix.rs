@@ -10,7 +10,7 @@ use shoal_proto::reason::Obstacle;
 use shoal_proto::resources::Resources;
 use shoal_proto::service::{Platform, SlotKey, TaskTemplate};
 
-use super::amount::AMOUNTS;
+use super::amount::{AMOUNTS, Amount};
 use super::remedy::{Newcomer, NodeEdit, Remedy, ServiceEdit};
 use super::verdict::{Asked, shortfalls};
 use super::{Look, things};
@@ -244,12 +244,15 @@ impl Candidate {
         if self.service.reservations.is_some() || self.room != Resources::default() {
             return Some(0);
         }
-        let short = shortfalls(&asked.request(look), view, asked.old);
+        let mut short = shortfalls(&asked.request(look), view, asked.old);
         let percent = short
             .iter()
             .map(|short| short.missing.saturating_mul(50) / short.needs.max(1))
             .max()?;
         if side == Side::Host {
+            for short in &mut short {
+                short.missing += short.needs * (asked.pending(look) - 1);
+            }
             // The service's own tasks would only change places.
             let others = view.held_by_others(asked.task.plan.service);
             if short.iter().any(|short| short.missing > short.what.of(&others)) {
@@ -263,7 +266,11 @@ impl Candidate {
         let mut less = asked.revision.template.resources.reservations;
         let mut weight = weight::RESERVE_LESS;
         for short in &short {
-            let left = short.what.rounded(short.free);
+            let free = match asked.pending(look) {
+                1 => short.free,
+                _ => share_for_all(look, asked, short.what).unwrap_or(short.free),
+            };
+            let left = short.what.rounded(free);
             *short.what.of_mut(&mut less) = left;
             weight = if left == 0 {
                 weight::RESERVE_NOTHING
@@ -362,6 +369,53 @@ impl Candidate {
     }
 }
 
+/// The largest reservation with which every replica fits on the nodes that lack nothing but capacity.
+fn share_for_all(look: &Look<'_>, asked: &Asked<'_>, what: Amount) -> Option<u64> {
+    let (service, template) = (asked.task.plan.service, &asked.revision.template);
+    let replicas = look.state.service(service)?.settings.mode.scale()?;
+    let request = asked.request(look);
+    let is_capacity = |obstacle: &Obstacle| {
+        matches!(
+            obstacle,
+            Obstacle::Cpu { .. }
+                | Obstacle::Memory { .. }
+                | Obstacle::Pids { .. }
+                | Obstacle::MaxReplicas { .. }
+        )
+    };
+    let suitable = asked.views(look).filter(|view| {
+        request
+            .obstacles(view, &asked.binding, asked.old)
+            .iter()
+            .all(is_capacity)
+    });
+    let capacity = |view: &NodeView| {
+        what.of(&view.has())
+            .saturating_sub(what.of(&view.held_by_others(service)))
+    };
+    let capacities: Vec<u64> = suitable.map(capacity).collect();
+    let per_node = Some(template.placement.max_replicas_per_node)
+        .filter(|limit| *limit > 0)
+        .unwrap_or(replicas);
+    let fits = |share: u64| {
+        capacities
+            .iter()
+            .map(|capacity| (capacity / share).min(per_node))
+            .sum::<u64>()
+            >= replicas
+    };
+    let (mut low, mut high) = (0, what.of(&template.resources.reservations));
+    while low < high {
+        let middle = high - (high - low) / 2;
+        (low, high) = if fits(middle) {
+            (middle, high)
+        } else {
+            (low, middle - 1)
+        };
+    }
+    (low > 0).then_some(low)
+}
+
 /// A node that does not exist yet and would take the task; none where no node could.
 fn newcomer(look: &Look<'_>, asked: &Asked<'_>) -> Option<Newcomer> {
     if asked.binding != Binding::Free || matches!(asked.task.plan.slot, SlotKey::Node(_)) {
@@ -379,6 +433,10 @@ fn newcomer(look: &Look<'_>, asked: &Asked<'_>) -> Option<Newcomer> {
         if let Some((name, Operator::Equal, value)) = parsed.node_label() {
             newcomer.labels.insert(name.to_owned(), value.to_owned());
         }
+    }
+    for what in AMOUNTS {
+        *what.of_mut(&mut newcomer.resources) =
+            what.of(&newcomer.resources).saturating_mul(asked.pending(look));
     }
     let request = asked.request(look);
     let fits = |newcomer: &Newcomer| {

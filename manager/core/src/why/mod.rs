@@ -11,7 +11,6 @@ pub mod service;
 pub mod task;
 mod things;
 pub mod verdict;
-mod words;
 
 use std::sync::Arc;
 
@@ -22,6 +21,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::scheduler::Nodes;
 use crate::state::State;
+use crate::text as words;
 
 pub use cause::Cause;
 pub use fix::Fix;

@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
+use shoal_proto::health::HealthState;
 use shoal_proto::id::ServiceId;
 use shoal_proto::service::{Mode, Service, SlotKey};
 use shoal_proto::task::{Task, TaskState};
 use shoal_proto::update::RolloutState;
 
 use super::{Explanation, LISTED_MAX, Look, Matter, cause, job, task, words};
-use crate::orchestrator::evict::runs;
+use crate::orchestrator::evict::lost_since;
 use crate::orchestrator::restart;
 use crate::orchestrator::scope::Scope;
 use crate::orchestrator::slot::{self, Facts};
 use crate::scheduler::{filter, needs_node};
+use crate::status::{ServiceStatus, Status};
 
 impl<'a> Look<'a> {
     /// What is to be said of a service; none when there is no such service.
@@ -29,6 +31,19 @@ impl<'a> Look<'a> {
         said.facts.extend(job::stands(self, service));
         if service.removed_at.is_some() {
             return Some(said);
+        }
+        let health = Status::new(self.state, self.now).service(service).health.health;
+        // A paused update has a fact of its own.
+        if health.state > HealthState::Paused {
+            said.facts.insert(
+                0,
+                format!(
+                    "it has been {} for {}: {}",
+                    health.state,
+                    words::since(self.now, health.since),
+                    health.reason
+                ),
+            );
         }
         if let Some(scope) = Scope::of(self.state, service) {
             said.matters = matters(self, &scope);
@@ -48,19 +63,24 @@ impl<'a> Look<'a> {
             said.judge(self, waiting);
             let first = std::mem::replace(&mut said.summary, summary);
             said.facts.push(format!("{name} {first}"));
-            said.facts.extend(task::lost_volumes(self, waiting));
         }
+        let mut lost = self
+            .state
+            .tasks_of_service(id)
+            .map(|task| task::lost_volume_fixes(self, task));
+        said.fixes
+            .extend(lost.find(|fixes| !fixes.is_empty()).unwrap_or_default());
         Some(said)
     }
 }
 
-fn summary(look: &Look<'_>, service: &Service) -> String {
+fn summary(look: &Look<'_>, service: &Arc<Service>) -> String {
     let wanted: Vec<&Arc<Task>> = look
         .state
         .tasks_of_service(service.id)
         .filter(|task| task.plan.desired.wants_to_run())
         .collect();
-    let running = wanted.iter().filter(|task| runs(look.state, task)).count();
+    let ServiceStatus { running, desired, .. } = Status::new(look.state, look.now).service(service);
     if service.removed_at.is_some() {
         let open = look
             .state
@@ -78,26 +98,13 @@ fn summary(look: &Look<'_>, service: &Service) -> String {
         .state
         .revision(service.revision)
         .map_or(0, |revision| revision.number);
-    let of = match service.settings.mode {
-        Mode::Replicated { replicas } => replicas,
-        _ => wanted
-            .iter()
-            .filter(|task| task.plan.replaces.is_none() || !has_live_old(look, task))
-            .count() as u64,
-    };
     let waiting = wanted.iter().filter(|task| needs_node(task)).count();
     let waits = match waiting {
         0 => String::new(),
         1 => ", 1 waits for a place".to_owned(),
         many => format!(", {many} wait for a place"),
     };
-    format!("{running} of {of} tasks run{waits}; revision {number} is wanted")
-}
-
-/// Whether the task it is to replace still fills the slot.
-fn has_live_old(look: &Look<'_>, task: &Task) -> bool {
-    let old = task.plan.replaces().and_then(|(old, _)| look.task(old));
-    old.is_some_and(|old| old.plan.desired.wants_to_run())
+    format!("{running} of {desired} tasks run{waits}; revision {number} is wanted")
 }
 
 fn rollout(look: &Look<'_>, service: &Service) -> Option<String> {
@@ -189,7 +196,8 @@ pub(super) fn matter(look: &Look<'_>, scope: &Scope<'_>, facts: &Facts<'_>) -> O
         name,
         task: Some(task.id),
         node: task.plan.node,
-        stands: task.status.state.to_string(),
+        stands: lost_since(look.state, task)
+            .map_or_else(|| task.status.state.to_string(), |_| "unknown".to_owned()),
         reason,
     };
     if let Some(next) = facts.next {
@@ -197,7 +205,10 @@ pub(super) fn matter(look: &Look<'_>, scope: &Scope<'_>, facts: &Facts<'_>) -> O
         let line = task::line(look, next);
         return Some(of(next, format!("is to replace {old}: {line}")));
     }
-    if main.status.state != TaskState::Running || main.plan.pending.is_some() {
+    if main.status.state != TaskState::Running
+        || main.plan.pending.is_some()
+        || lost_since(look.state, main).is_some()
+    {
         return Some(of(main, task::line(look, main)));
     }
     if !scope.is_current(main) {

@@ -8,11 +8,11 @@ use shoal_proto::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::verdict::{Asked, VERDICTS_MAX};
-use super::{Explanation, Look, cause, fix, words};
-use crate::orchestrator::evict::is_lost;
+use super::{Explanation, Fix, Look, cause, fix, words};
+use crate::orchestrator::evict::{is_lost, lost_since};
 use crate::orchestrator::slot::is_open;
 use crate::orchestrator::{crash_loop, restart};
-use crate::scheduler::{needs_node, volumes};
+use crate::scheduler::{filter, needs_node, volumes};
 use crate::state::State;
 
 impl<'a> Look<'a> {
@@ -27,16 +27,16 @@ impl<'a> Look<'a> {
             causes: cause::of_task(self, task),
             ..Explanation::default()
         };
-        said.facts.extend(lost_volumes(self, task));
         if needs_node(task) {
             said.judge(self, task);
         }
+        said.fixes.extend(lost_volume_fixes(self, task));
         Some(said)
     }
 }
 
-/// How to replace each volume that the task waits for on a node that is down or removed.
-pub(super) fn lost_volumes(look: &Look<'_>, task: &Task) -> Vec<String> {
+/// The two ways to go on without the volumes that a task waits for on a node that is down or removed.
+pub(super) fn lost_volume_fixes(look: &Look<'_>, task: &Task) -> Vec<Fix> {
     let state = look.state;
     let slot = state
         .slot(task.plan.service, task.plan.slot)
@@ -46,16 +46,40 @@ pub(super) fn lost_volumes(look: &Look<'_>, task: &Task) -> Vec<String> {
     };
     let home = volumes::home_of(state, slot, template)
         .filter(|home| state.node(*home).is_none_or(|node| is_lost(node)));
-    let hint = |(home, volume)| {
-        let node = look.node_name(home);
-        format!(
-            "if node {node} does not return, restore its volume with `shoal volume restore --node NODE {volume} FILE`"
-        )
+    let names: Vec<String> = volumes::node_bound(template).map(words::quoted).collect();
+    let Some(home) = home.filter(|_| !names.is_empty()) else {
+        return Vec::new();
     };
-    volumes::node_bound(template)
-        .filter_map(|volume| Some((home?, volume)))
-        .map(hint)
-        .collect()
+    let (node, list) = (look.node_name(home), names.join(" "));
+    let target = state.nodes().find(|node| filter::availability(node).is_none());
+    let target = target.map_or_else(
+        || "NODE".to_owned(),
+        |node| words::node_for_command(state, node.id),
+    );
+    let restore = names
+        .iter()
+        .map(|name| format!("shoal volume restore --node {target} {name} FILE"));
+    let remove_node = state
+        .node(home)
+        .map(|_| format!("shoal node rm --force {}", words::node_for_command(state, home)));
+    let start_empty = remove_node
+        .into_iter()
+        .chain([format!("shoal volume rm --force --node {home} {list}")]);
+    let fix = |words, commands| Fix {
+        changes: Vec::new(),
+        words,
+        commands,
+    };
+    vec![
+        fix(
+            format!("if node {node} does not return, restore {list} from a backup"),
+            restore.collect(),
+        ),
+        fix(
+            format!("or give up the data on node {node}, and start with an empty {list}"),
+            start_empty.collect(),
+        ),
+    ]
 }
 
 impl Explanation {
@@ -101,6 +125,12 @@ pub(super) fn line(look: &Look<'_>, task: &Task) -> String {
         return format!(
             "stops{place}: {}",
             why.unwrap_or_else(|| "it was told to".to_owned())
+        );
+    }
+    if let Some(since) = lost_since(look.state, task) {
+        return format!(
+            "is unknown{place}, which has been down for {}",
+            words::since(look.now, since)
         );
     }
     if let Some(reason) = task.plan.pending.as_deref() {

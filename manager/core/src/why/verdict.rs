@@ -66,6 +66,16 @@ impl<'a> Asked<'a> {
         })
     }
 
+    /// How many tasks of the service have no node, this one included. A fix must place all of them.
+    pub(super) fn pending(&self, look: &Look<'_>) -> u64 {
+        let tasks = look.state.tasks_of_service(self.task.plan.service);
+        let is_numbered = |task: &Task| matches!(task.plan.slot, SlotKey::Number(_));
+        (tasks
+            .filter(|task| is_numbered(task) && scheduler::needs_node(task))
+            .count() as u64)
+            .max(1)
+    }
+
     pub(super) fn request(&self, look: &Look<'_>) -> Request<'a> {
         self.request_for(look, &self.revision.template, None)
     }
@@ -188,6 +198,11 @@ fn say(look: &Look<'_>, node: &Node, obstacle: &Obstacle, shortfalls: &[Shortfal
             format!("volume {volume} is on node {}", look.node_name(*node))
         }
         (Obstacle::Drained, _) if node.plan.removing_since.is_some() => "is being removed".to_owned(),
+        (Obstacle::NotReady, _) if node.full_disk().is_some() => "not ready: its disk is full".to_owned(),
+        (Obstacle::Constraint(text), _) => match actual_label(node, text) {
+            Some((name, value)) => format!("{obstacle} (the label {name} is {value:?})"),
+            None => obstacle.to_string(),
+        },
         (Obstacle::NotReady, _) => {
             let (state, since) = (node.status.state, words::since(look.now, node.status.since));
             format!("not ready: {state} for {since}")
@@ -208,4 +223,14 @@ fn say(look: &Look<'_>, node: &Node, obstacle: &Obstacle, shortfalls: &[Shortfal
         }
         (other, None) => other.to_string(),
     }
+}
+
+/// The node label that a constraint tests, and its value on this node.
+fn actual_label<'n>(node: &'n Node, constraint: &str) -> Option<(&'n String, &'n String)> {
+    let parsed = shoal_proto::constraint::parse(constraint).ok()?;
+    let (name, ..) = parsed.node_label()?;
+    node.plan
+        .labels
+        .iter()
+        .find(|(key, _)| key.eq_ignore_ascii_case(name))
 }

@@ -689,3 +689,18 @@ fn a_job_says_how_much_is_done_and_what_was_given_up() {
     assert!(said.matters.is_empty(), "nothing is wrong: {said:?}");
     assert!(said.facts[0].starts_with("the job is under way"), "{said:?}");
 }
+
+#[test]
+fn a_smaller_reservation_places_every_pending_replica() {
+    let mut fixture = Fixture::new();
+    filled(&mut fixture, 6);
+    let mut template = TaskTemplate::default();
+    template.resources.reservations.memory_bytes = 3 * GIB;
+    let web = fixture.service_with("web", Mode::Replicated { replicas: 4 }, template);
+    let tasks = [1, 2, 3, 4]
+        .map(|slot| fixture.task_with(web, slot, None, |task| task.status.state = TaskState::Pending));
+    assert_eq!(
+        commands(&why_task(&fixture, tasks[0])),
+        ["shoal service update --reserve-memory 512m web"]
+    );
+}

@@ -1,5 +1,6 @@
 //! Streams a backup of the state to an operator, who encrypts it. See [`shoal_proto::cluster_backup`].
 
+use futures::StreamExt as _;
 use shoal_core::state::State;
 use shoal_proto::cluster_backup::Manifest;
 use shoal_proto::limits::PIECE_BYTES_MAX;
@@ -7,10 +8,11 @@ use shoal_proto::time::Timestamp;
 use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
-use super::cluster::the_cluster;
+use super::cluster::{self, the_cluster};
 use super::volume_copy::operator;
 use super::{Answer, Answers};
 use crate::api::read::Freshness;
+use crate::api::write::Intent;
 use crate::api::{Api, fault, one_of};
 
 /// Each backup in progress holds an encoded copy of the state in memory.
@@ -39,7 +41,25 @@ pub(super) async fn stream(
     let chunks = std::iter::once(manifest)
         .chain(pieces)
         .map(move |bytes| Ok(wire::BackupChunk { bytes, total_bytes }));
-    Ok(Response::new(Box::pin(futures::stream::iter(chunks))))
+    let recorded = futures::stream::once(record(api.clone(), created_at)).filter_map(async |()| None);
+    Ok(Response::new(Box::pin(
+        futures::stream::iter(chunks).chain(recorded),
+    )))
+}
+
+/// Stores the time of a backup whose last chunk has been sent. A failure does not spoil the backup.
+async fn record(api: Api, created_at: Timestamp) {
+    if api.inner.machine.state().level() < 2 {
+        return;
+    }
+    let intent = Intent::of_leader(&api, "cluster backup".to_owned());
+    let written = cluster::change(&api, &intent, |cluster| {
+        cluster.last_backup_at = Some(created_at);
+        Ok(())
+    });
+    if let Err(status) = written.await {
+        tracing::warn!(error = status.message(), "the time of the backup was not stored");
+    }
 }
 
 fn manifest(state: &State, created_at: Timestamp) -> Result<Manifest, Status> {

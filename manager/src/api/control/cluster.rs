@@ -1,11 +1,11 @@
 //! The cluster itself: who leads, its rules, and the tokens that admit to it.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_core::allocator::{overlay, warn};
 use shoal_core::orchestrator::evict::runs;
 use shoal_core::state::{Group, State};
+use shoal_core::status::{ClusterHealth, Quorum};
 use shoal_proto::cluster::{Cluster, ClusterSpec, Recovery};
 use shoal_proto::identity::{Caller, JoinToken, Role};
 use shoal_proto::limits::ONE_USE_TOKEN_MS;
@@ -14,14 +14,13 @@ use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
 
 use super::{Answer, resume, spare, upgrade};
-use crate::api::Api;
 use crate::api::read::{Freshness, View};
 use crate::api::write::{Intent, Outcome, check_version, client_level, keep_newer_fields, open};
+use crate::api::{Api, managers};
 use crate::ca::{Authority, kept, open_token, requested_token, reusable_token, rotate_token, rotation};
-use crate::raft::{Manager, RaftMetrics};
 
-/// A manager heard of within this time is reachable, milliseconds.
-const REACHABLE_MS: u64 = 1_500;
+/// Problems listed in one status.
+const PROBLEMS_MAX: usize = 100;
 /// A manager that lacks more entries is lagging.
 const LAG_ENTRIES: u64 = 5_000;
 
@@ -37,12 +36,18 @@ pub(super) async fn status(
         Some(spare::ask(api, &view).await?)
     };
     let cluster = the_cluster(&view.state)?;
-    let managers = managers(api, &view.state);
-    let reachable = managers
-        .iter()
-        .filter(|manager| manager.voter && manager.reachable)
-        .count();
-    let voters = managers.iter().filter(|manager| manager.voter).count();
+    let managers = managers::rows(api, &view.state);
+    let reports = managers::reports(api, &view);
+    let (health, problems) = if asked.brief {
+        (None, Vec::new())
+    } else {
+        let ClusterHealth { health, problems } = view.status().cluster(&reports);
+        (
+            Some(health.into()),
+            problems.into_iter().take(PROBLEMS_MAX).map(Into::into).collect(),
+        )
+    };
+    let tolerance = Quorum::of(&reports).tolerance();
     let running = view.state.tasks().filter(|task| runs(&view.state, task)).count();
     let message = wire::ClusterStatus {
         cluster_id: cluster.id.to_string(),
@@ -63,7 +68,10 @@ pub(super) async fn status(
             .filter(|service| service.removed_at.is_none())
             .count() as u64,
         tasks_running: running as u64,
-        managers_may_be_lost: reachable.saturating_sub(voters / 2 + 1) as u64,
+        managers_may_be_lost: tolerance.unwrap_or(0) as u64,
+        quorum_lost: tolerance.is_none(),
+        health,
+        problems,
         warnings: warnings(api, &view, &managers),
         managers,
         answered_by: api.inner.node.to_string(),
@@ -102,56 +110,6 @@ pub(super) fn the_cluster(state: &State) -> Result<&Cluster, Status> {
     cluster.ok_or_else(|| Status::unavailable("this manager holds no cluster yet"))
 }
 
-/// All managers as this one sees them. Only the leader hears of the others; elsewhere they count as reachable while
-/// there is a leader.
-pub(super) fn managers(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
-    let (members, metrics) = (api.inner.raft.members(), api.inner.raft.metrics());
-    let leadership = api.inner.raft.leadership().borrow().clone();
-    let me = api.inner.raft.id();
-    let hostname = |node: &str| Some(state.node(node.parse().ok()?)?.name().into_owned());
-    let row = |manager: &Manager, voter: bool| {
-        let peer = metrics.peers.get(&manager.raft_id);
-        let heard = match peer {
-            Some(peer) => peer.silent_ms.is_some_and(|silent_ms| silent_ms < REACHABLE_MS),
-            None => leadership.leader.is_some() && !leadership.am_leader(),
-        };
-        let applied = if manager.raft_id == me {
-            metrics.applied_index
-        } else {
-            peer.and_then(|p| p.matched_index)
-        };
-        let (version, level) = api.inner.raft.release_of(manager.raft_id).unwrap_or_default();
-        wire::ManagerStatus {
-            version,
-            level,
-            node_id: manager.node.clone(),
-            hostname: hostname(&manager.node).unwrap_or_default(),
-            addr: manager.address.clone(),
-            leader: leadership
-                .leader
-                .as_ref()
-                .is_some_and(|leader| leader.raft_id == manager.raft_id),
-            reachable: manager.raft_id == me || heard,
-            voter,
-            applied_index: applied.unwrap_or_default(),
-        }
-    };
-    let voters = members.voters.iter().map(|manager| row(manager, true));
-    voters
-        .chain(members.learners.iter().map(|manager| row(manager, false)))
-        .collect()
-}
-
-/// Addresses of the other managers that said their disk is full.
-fn full_elsewhere(api: &Api, metrics: &RaftMetrics) -> Vec<String> {
-    let is_full = |manager: &Manager| {
-        let peer = metrics.peers.get(&manager.raft_id);
-        peer.is_some_and(|peer| peer.disk_full == Some(true))
-    };
-    let voters = api.inner.raft.members().voters.into_iter();
-    voters.filter(is_full).map(|manager| manager.address).collect()
-}
-
 fn warnings(api: &Api, view: &View, managers: &[wire::ManagerStatus]) -> Vec<String> {
     let mut warnings = Vec::new();
     if let Some(full) = api.inner.raft.disk().borrow().as_ref() {
@@ -160,10 +118,7 @@ fn warnings(api: &Api, view: &View, managers: &[wire::ManagerStatus]) -> Vec<Str
             "the disk is full on the manager that answers: {path} needs {missing} more bytes free"
         ));
     }
-    let metrics = api.inner.raft.metrics();
-    let newest = metrics.last_index.unwrap_or_default();
-    let full = full_elsewhere(api, &metrics);
-    let full: BTreeSet<&str> = full.iter().map(String::as_str).collect();
+    let newest = api.inner.raft.metrics().last_index.unwrap_or_default();
     for manager in managers {
         let name = if manager.hostname.is_empty() {
             &manager.node_id
@@ -172,7 +127,7 @@ fn warnings(api: &Api, view: &View, managers: &[wire::ManagerStatus]) -> Vec<Str
         };
         if !manager.reachable {
             warnings.push(format!("manager {name} at {} is not reachable", manager.addr));
-        } else if full.contains(manager.addr.as_str()) {
+        } else if manager.disk_full {
             warnings.push(format!(
                 "the disk of manager {name} at {} is full: it takes no new entries",
                 manager.addr

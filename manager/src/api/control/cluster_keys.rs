@@ -7,10 +7,10 @@ use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
 
 use super::Answer;
-use super::cluster::{change, managers, the_cluster};
-use crate::api::Api;
+use super::cluster::{change, the_cluster};
 use crate::api::read::Freshness;
 use crate::api::write::{Intent, open};
+use crate::api::{Api, managers};
 use crate::ca::{Authority, rotation};
 use crate::clock::system_now;
 
@@ -49,7 +49,7 @@ pub(super) async fn autolock(api: &Api, request: Request<wire::AutolockRequest>)
     let state = change(api, &intent, |cluster| turn(&mut cluster.autolock, how))
         .await?
         .state;
-    let away = managers(api, &state)
+    let away = managers::rows(api, &state)
         .into_iter()
         .filter(|manager| !manager.reachable);
     let warnings = away.map(|manager| {

@@ -308,6 +308,13 @@ impl Control for ControlService {
         stack::remove(&self.0, request).await
     }
 
+    async fn inspect_image(
+        &self,
+        request: Request<wire::InspectImageRequest>,
+    ) -> Answer<wire::ImageInspection> {
+        super::images::inspect(&self.0, request).await
+    }
+
     async fn resolve_image(
         &self,
         request: Request<wire::ResolveImageRequest>,

@@ -11,6 +11,7 @@ mod door;
 mod finding;
 mod host_paths;
 mod image_send;
+mod images;
 mod measure;
 mod network;
 mod node;
@@ -46,6 +47,7 @@ use tonic::{Response, Status};
 
 use super::Api;
 pub(crate) use backup::BACKUPS_MAX;
+pub(super) use images::prune as prune_images;
 pub(crate) use simulate::SIMULATIONS_MAX;
 pub(crate) use task::{Progress, Runs, progress, row as task_row, service_or_task};
 pub(super) use volume_mover::run as move_volumes;

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use shoal_core::orchestrator::evict::runs;
+use shoal_core::scheduler::node_view::NodeView;
 use shoal_core::state::{Group, State};
 use shoal_proto::limits::{KEY_BYTES_MAX, MAP_ENTRIES_MAX};
 use shoal_proto::node::{Availability, Node, NodePlan, Role};
 use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
 
-use super::{Answer, cluster, node_role};
+use super::{Answer, node_role};
 use crate::api::filters::Filters;
-use crate::api::read::Freshness;
+use crate::api::read::{Freshness, View};
 use crate::api::write::{Intent, check_version, open};
-use crate::api::{Api, refs};
+use crate::api::{Api, managers, refs};
 
 const FILTERS: &[&str] = &[
     "id",
@@ -32,9 +33,9 @@ pub(super) async fn list(api: &Api, request: Request<wire::ListRequest>) -> Answ
     filters.only("role", &["manager", "worker"])?;
     filters.only("membership", &["accepted"])?;
     let view = api.view(Freshness::of(asked.stale)).await?;
-    let managers = cluster::managers(api, &view.state);
+    let managers = managers::rows(api, &view.state);
     let nodes = view.state.nodes().filter(|node| fits(&filters, node));
-    let nodes = nodes.map(|node| row(api, &view.state, &managers, node)).collect();
+    let nodes = nodes.map(|node| row(api, &view, &managers, node)).collect();
     Ok(view.answer(wire::ListNodesResponse {
         nodes,
         index: view.index(),
@@ -56,7 +57,8 @@ fn fits(filters: &Filters, node: &Node) -> bool {
         && filters.holds("role", |role| role == node.plan.role.to_string())
 }
 
-fn row(api: &Api, state: &State, managers: &[wire::ManagerStatus], node: &Arc<Node>) -> wire::NodeRow {
+fn row(api: &Api, view: &View, managers: &[wire::ManagerStatus], node: &Arc<Node>) -> wire::NodeRow {
+    let state = &view.state;
     let running = state
         .tasks_on_node(node.id)
         .filter(|task| runs(state, task))
@@ -67,6 +69,13 @@ fn row(api: &Api, state: &State, managers: &[wire::ManagerStatus], node: &Arc<No
         manager: managers.iter().find(|manager| manager.node_id == id).cloned(),
         self_: node.id == api.inner.node,
         tasks_running: running as u64,
+        health: Some(view.status().node(node).into()),
+        unreserved: Some((&NodeView::of(state, node).free(None)).into()),
+        silent_ms: api
+            .inner
+            .leader
+            .hear(|seen, now| Some(now.ms_since(seen.node(node.id)?.heard_at)))
+            .flatten(),
     }
 }
 
@@ -117,10 +126,10 @@ pub(super) async fn update(api: &Api, request: Request<wire::UpdateNodeRequest>)
         .write(&intent, |plan| {
             let node = refs::node(plan.state, &asked.r#ref)?;
             check_version(&format!("node {}", node.id), asked.version, node.meta.version)?;
-            if node.plan.removing_since.is_some() {
+            if node.plan.removing_since.is_some() && wanted.availability.is_none() {
+                let name = node.name();
                 return Err(Status::failed_precondition(format!(
-                    "node {} is being removed",
-                    node.id
+                    "node {name} is being removed; `shoal node rm --cancel {name}` keeps it"
                 )));
             }
             let mut group = Group::new();
@@ -183,6 +192,7 @@ fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), Invalid> {
 
 fn changed(plan: &NodePlan, wanted: &Wanted) -> Result<NodePlan, Status> {
     let mut next = plan.clone();
+    next.removing_since = None;
     next.availability = wanted.availability.unwrap_or(next.availability);
     let reserved = &mut next.reserved;
     reserved.nano_cpus = wanted.reserved_nano_cpus.unwrap_or(reserved.nano_cpus);

@@ -1,9 +1,11 @@
-//! `node rm`: drains, waits, takes it out of Raft, revokes; the leader's keeper does the work and goes on after any crash.
-//! Forced, for a host that is dead: all of that at once.
+//! `node rm`. The request marks the node, and the leader's keeper drains it, takes it out of Raft and revokes it. A forced
+//! removal, or that of a node which is down, happens at once.
 
 use std::time::Duration;
 
-use shoal_core::state::Group;
+use shoal_core::orchestrator::evict::is_lost;
+use shoal_core::scheduler::volumes::needed_on;
+use shoal_core::state::{Group, State};
 use shoal_proto::id::NodeId;
 use shoal_proto::node::Node;
 use shoal_proto::wire;
@@ -14,7 +16,7 @@ use crate::api::write::{Intent, open};
 use crate::api::{Api, fault, refs};
 use crate::keeper;
 
-/// How long the call waits for the drain; it goes on after that.
+/// How long a request without `detach` waits for the drain.
 const WAIT: Duration = Duration::from_secs(10 * 60);
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>) -> Answer<wire::Done> {
@@ -23,6 +25,9 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
     let state = api.inner.machine.state();
     if state.answer(intent.request).is_none() {
         let node = refs::node(&state, &asked.r#ref)?;
+        if !asked.force {
+            check_volumes(&state, &node)?;
+        }
         if let Some(manager) = &node.plan.manager {
             api.inner
                 .raft
@@ -30,8 +35,12 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
                 .await
                 .map_err(|error| fault::membership(&error))?;
         }
-        if asked.force {
-            return force(api, &intent, &node).await;
+        if asked.force || is_lost(&node) {
+            let mut done = force(api, &intent, &node).await?;
+            done.warnings.extend(needed_on(&state, node.id).into_iter().map(|(volume, service)| {
+                format!("{service} cannot start without its volume {volume}; `shoal why {service}` shows how to restore it or start empty")
+            }));
+            return Ok(Response::new(done));
         }
     }
     let mut meant = None;
@@ -50,34 +59,72 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
         .await?;
     // A repeated call only waits again.
     let meant = meant.or_else(|| refs::node(&outcome.state, &asked.r#ref).ok().map(|node| node.id));
-    let Some(meant) = meant else {
-        return Ok(Response::new(outcome.done()));
-    };
-    let warning = wait(api, meant).await;
     let mut done = outcome.done();
-    done.index = api.inner.machine.state().index();
-    done.warnings.extend(warning);
+    if let Some(meant) = meant.filter(|_| !asked.detach) {
+        done.warnings.extend(wait(api, meant).await?);
+        done.index = api.inner.machine.state().index();
+    }
     Ok(Response::new(done))
 }
 
-/// Until the node is gone. Answers what to know when that takes longer, or goes on elsewhere.
-async fn wait(api: &Api, node: NodeId) -> Option<String> {
+/// Refuses to remove a node that holds data which a service needs.
+fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
+    let needed = needed_on(state, node.id);
+    if needed.is_empty() {
+        return Ok(());
+    }
+    let name = node.name();
+    let list: Vec<String> = needed
+        .iter()
+        .map(|(volume, service)| format!("volume {volume} of service {service}"))
+        .collect();
+    let volumes = needed.into_keys().collect::<Vec<_>>().join(" ");
+    let target = state
+        .nodes()
+        .find(|other| other.id != node.id && shoal_core::scheduler::filter::availability(other).is_none());
+    let target = target.map_or("NODE".into(), |other| other.name());
+    let keep = if is_lost(node) {
+        "Bring the node back to keep the data".to_owned()
+    } else {
+        format!("To keep the data, first run `shoal volume move --from {name} --to {target} {volumes}`")
+    };
+    Err(Status::failed_precondition(format!(
+        "node {name} was not removed, because it holds {}. {keep}. To go on without it, run `shoal node rm --force {name}`",
+        list.join(", ")
+    )))
+}
+
+/// Waits until the node is gone. Returns a warning if another leader has to finish the removal.
+async fn wait(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
     let machine = api.inner.machine.clone();
     let (mut applied, mut leads) = (machine.applied(), api.inner.leader.leads());
-    let gone = applied.wait_for(|_| machine.state().node(node).is_none());
+    let has_ended = |_: &u64| {
+        machine
+            .state()
+            .node(id)
+            .is_none_or(|node| node.plan.removing_since.is_none())
+    };
     tokio::select! {
-        gone = tokio::time::timeout(WAIT, gone) => gone.is_err().then(|| {
-            let left = keeper::tasks_left(&machine.state(), node);
-            format!("node {node} is still drained after {WAIT:?}: {left} tasks are left; it goes on")
-        }),
+        _ = tokio::time::timeout(WAIT, applied.wait_for(has_ended)) => {}
         // A leader that is removed itself hands over first, and never sees its own end.
-        _ = leads.wait_for(Option::is_none) => Some(format!(
-            "the leadership moved meanwhile; the new leader goes on, see `shoal node ls` for node {node}"
-        )),
+        _ = leads.wait_for(Option::is_none) => {
+            return Ok(Some(format!("the leadership moved meanwhile; the new leader goes on, see `shoal node ls` for node {id}")));
+        }
+    }
+    match machine.state().node(id) {
+        None => Ok(None),
+        Some(node) if node.plan.removing_since.is_none() => Err(Status::aborted(format!(
+            "the removal of node {} was cancelled",
+            node.name()
+        ))),
+        Some(node) => Err(Status::deadline_exceeded(format!(
+            "node {} still has tasks after {WAIT:?}; the removal continues",
+            node.name()
+        ))),
     }
 }
 
-async fn force(api: &Api, intent: &Intent, node: &Node) -> Answer<wire::Done> {
+async fn force(api: &Api, intent: &Intent, node: &Node) -> Result<wire::Done, Status> {
     if let Some(manager) = &node.plan.manager {
         let removed = api.inner.raft.remove_manager(manager.raft_id).await;
         match removed {
@@ -97,5 +144,5 @@ async fn force(api: &Api, intent: &Intent, node: &Node) -> Answer<wire::Done> {
             Ok(group)
         })
         .await?;
-    Ok(Response::new(outcome.done()))
+    Ok(outcome.done())
 }

@@ -138,23 +138,7 @@ pub(super) async fn resolve_image(
         return Err(Invalid::new("image", "is empty: expected a name such as nginx:1.27").into());
     }
     let state = api.inner.machine.state();
-    let kept = || {
-        state
-            .registry(registry_of(&asked.image))
-            .map(|registry| wire::RegistryCredential {
-                host: registry.host.clone(),
-                username: registry.username.clone(),
-                password: registry.password.clone(),
-            })
-    };
-    let credential = asked
-        .credential
-        .filter(|credential| !credential.host.is_empty())
-        .or_else(kept);
-    let question = wire::ResolveImageOnNode {
-        image: asked.image.clone(),
-        credential,
-    };
+    let question = with_credential(&state, &asked.image, asked.credential);
     let nodes = state
         .nodes()
         .map(|node| node.id)
@@ -173,6 +157,29 @@ pub(super) async fn resolve_image(
         platforms: Vec::new(),
         warning,
     }))
+}
+
+/// An image with the request's credential, or else the one that the cluster keeps for its registry.
+pub(super) fn with_credential(
+    state: &State,
+    image: &str,
+    given: Option<wire::RegistryCredential>,
+) -> wire::ResolveImageOnNode {
+    let kept = || {
+        state
+            .registry(registry_of(image))
+            .map(|registry| wire::RegistryCredential {
+                host: registry.host.clone(),
+                username: registry.username.clone(),
+                password: registry.password.clone(),
+            })
+    };
+    wire::ResolveImageOnNode {
+        image: image.to_owned(),
+        credential: given
+            .filter(|credential| !credential.host.is_empty())
+            .or_else(kept),
+    }
 }
 
 /// Asks through one node. The registry's own words when it says no.

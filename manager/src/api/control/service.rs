@@ -1,11 +1,7 @@
 //! Services: from a spec to a planned change (the core plans), and lists of what there is.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use shoal_core::orchestrator::evict::{lost_since, runs};
-use shoal_core::orchestrator::job;
-use shoal_core::orchestrator::scope::Scope;
 use shoal_core::plan::Plan;
 use shoal_core::service::revise::{self, ReviseError, RollbackScope};
 use shoal_core::service::steer;
@@ -14,8 +10,7 @@ use shoal_core::state::{Group, ObjectKey, State};
 use shoal_proto::id::ServiceId;
 use shoal_proto::level;
 use shoal_proto::object::Kind;
-use shoal_proto::service::{Mode, Revision, Service, ServiceSpec, SlotKey};
-use shoal_proto::task::{Task, TaskState};
+use shoal_proto::service::{Mode, Revision, Service, ServiceSpec};
 use shoal_proto::update::Steering;
 use shoal_proto::wire::{self, Invalid};
 use tonic::{Request, Response, Status};
@@ -24,7 +19,7 @@ use super::volume_found::{self, Found};
 use super::{Answer, registry, taken_ports};
 use crate::api::fault::refused;
 use crate::api::filters::Filters;
-use crate::api::read::Freshness;
+use crate::api::read::{Freshness, View};
 use crate::api::write::{Intent, Outcome, check_version, client_level, keep_newer_fields, open};
 use crate::api::{Api, refs};
 
@@ -53,7 +48,7 @@ pub(super) async fn list(
         .state
         .services()
         .filter(fits)
-        .map(|service| row(&view.state, service))
+        .map(|service| row(&view, service))
         .collect();
     Ok(view.answer(wire::ListServicesResponse {
         services,
@@ -70,31 +65,8 @@ const fn mode_name(mode: &Mode) -> &'static str {
     }
 }
 
-fn row(state: &State, service: &Arc<Service>) -> wire::ServiceRow {
-    let tasks = || state.tasks_of_service(service.id);
-    let count = |counts: &dyn Fn(&Task) -> bool| tasks().filter(|task| counts(task)).count() as u64;
-    let slots = |counts: &dyn Fn(&Task) -> bool| {
-        let slots = tasks().filter(|task| counts(task)).map(|task| task.plan.slot);
-        slots.collect::<BTreeSet<_>>().len() as u64
-    };
-    let desired = match service.settings.mode {
-        Mode::Replicated { replicas } => replicas,
-        Mode::ReplicatedJob {
-            max_concurrent: 0,
-            total_completions: at_once,
-        }
-        | Mode::ReplicatedJob {
-            max_concurrent: at_once,
-            ..
-        } => at_once,
-        Mode::Global => everywhere(state, service),
-        Mode::GlobalJob => slots(&|task| task.plan.desired.wants_to_run()),
-    };
-    let completed = if service.settings.mode.is_job() {
-        slots(&|task| job::is_record(state, task))
-    } else {
-        count(&|task| task.status.state == TaskState::Complete)
-    };
+fn row(view: &View, service: &Arc<Service>) -> wire::ServiceRow {
+    let (state, status) = (&view.state, view.status().service(service));
     let template = state
         .revision(service.revision)
         .map(|revision| &revision.template);
@@ -108,9 +80,10 @@ fn row(state: &State, service: &Arc<Service>) -> wire::ServiceRow {
     wire::ServiceRow {
         ipv6_addresses: ipv6.collect(),
         service: Some(service.as_ref().into()),
-        running_tasks: count(&|task| runs(state, task)),
-        desired_tasks: desired,
-        completed_tasks: completed,
+        running_tasks: status.running,
+        desired_tasks: status.desired,
+        completed_tasks: status.completed,
+        status: Some(status.health.into()),
         image: container
             .map(|container| container.image.clone())
             .unwrap_or_default(),
@@ -118,19 +91,6 @@ fn row(state: &State, service: &Arc<Service>) -> wire::ServiceRow {
         platforms: platforms.unwrap_or_default(),
         stack_name: refs::stack_name(state, service.stack),
     }
-}
-
-/// How many tasks a service that is on every node should have: also where the leader has not made them yet, so that
-/// nobody takes a new one for complete. Nodes that are down do not count.
-fn everywhere(state: &State, service: &Arc<Service>) -> u64 {
-    let wanted = state
-        .tasks_of_service(service.id)
-        .filter(|task| task.plan.desired.wants_to_run() && lost_since(state, task).is_none());
-    let mut slots: BTreeSet<SlotKey> = wanted.map(|task| task.plan.slot).collect();
-    if let Some(scope) = Scope::of(state, service) {
-        slots.extend(job::nodes_of(&scope).map(|node| SlotKey::Node(node.id)));
-    }
-    slots.len() as u64
 }
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::ServiceDetail> {
@@ -143,7 +103,7 @@ pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer
             .map(|revision: &Arc<Revision>| revision.as_ref().into())
     };
     let detail = wire::ServiceDetail {
-        row: Some(row(&view.state, &service)),
+        row: Some(row(&view, &service)),
         revision: revision(service.revision),
         previous_revision: service.previous_revision.and_then(revision),
         index: view.index(),

@@ -9,7 +9,7 @@ use shoal_proto::object::{Cause, Meta};
 use shoal_proto::service::{Mode, ServiceSpec};
 use shoal_proto::time::Timestamp;
 
-use super::row;
+use super::{View, row};
 
 fn node(id: NodeId, availability: Availability) -> Group {
     let mut group = Group::new();
@@ -52,6 +52,11 @@ fn a_new_service_on_every_node_wants_a_task_on_each_that_takes_one() {
     };
     groups.push(create(&mut request, spec, None).unwrap().group);
     state.apply(1, &Proposal::new(now, Cause::default(), groups));
-    let told = row(&state, state.service_named("agent").unwrap());
+    let view = View {
+        state: state.into(),
+        age_ms: None,
+        now,
+    };
+    let told = row(&view, view.state.service_named("agent").unwrap());
     assert_eq!((told.running_tasks, told.desired_tasks), (0, 2));
 }

@@ -36,6 +36,7 @@ pub(super) async fn list(api: &Api, request: Request<wire::ListRequest>) -> Answ
     let stacks = stacks.map(|stack| wire::StackRow {
         stack: Some(stack.as_ref().into()),
         services: live_services(&view.state, stack.id).len() as u64,
+        health: Some(view.status().stack(stack).into()),
     });
     let stacks = stacks.collect();
     Ok(view.answer(wire::ListStacksResponse { stacks }))
@@ -88,7 +89,8 @@ pub(super) async fn deploy(
         }
         Ok(planned)
     })
-    .await?;
+    .await
+    .map_err(|status| overtaken(api, &state, &spec.name, status))?;
     let state = api.inner.machine.state();
     let missing = host_paths::missing(api, &state, &spec.services).await;
     let doubtful = spec.services.iter().flat_map(|service| {
@@ -103,6 +105,18 @@ pub(super) async fn deploy(
         stack_places::tell(api, (state, group), answer.get_mut()).await?;
     }
     Ok(answer)
+}
+
+/// Reports a first deploy that lost the race for its names to another first deploy as overtaken.
+fn overtaken(api: &Api, before: &State, stack: &str, status: Status) -> Status {
+    let is_new =
+        before.stack_named(stack).is_none() && api.inner.machine.state().stack_named(stack).is_some();
+    if !is_new || status.code() != tonic::Code::AlreadyExists {
+        return status;
+    }
+    Status::out_of_range(format!(
+        "another deploy created stack {stack} at the same time, and this one changed nothing; deploy again to replace it"
+    ))
 }
 
 /// A plan that was made of another revision than is there now is not carried out.

@@ -5,16 +5,16 @@ use shoal_proto::{level, wire};
 use tonic::{Request, Response, Status};
 
 use super::Answer;
-use super::cluster::{change, managers};
-use crate::api::Api;
+use super::cluster::change;
 use crate::api::write::{Intent, open};
+use crate::api::{Api, managers};
 
 pub(super) async fn finish(api: &Api, request: Request<wire::FinishUpgradeRequest>) -> Answer<wire::Done> {
     let (caller, asked) = open(request)?;
     let intent = Intent::new(&caller, &asked.request_id, "cluster upgrade --finish".to_owned())?;
     let outcome = change(api, &intent, |cluster| {
         if cluster.level < level::CURRENT {
-            let blockers = blockers(&managers(api, &api.inner.machine.state()));
+            let blockers = blockers(&managers::rows(api, &api.inner.machine.state()));
             if !blockers.is_empty() {
                 return Err(Status::failed_precondition(format!(
                     "cannot finish the upgrade: {}",

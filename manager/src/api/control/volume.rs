@@ -74,7 +74,7 @@ async fn seen(api: &Api, node: NodeId, look: Question) -> Result<Vec<wire::Volum
 }
 
 /// Asks a node and waits for the end of its answer.
-async fn asked(
+pub(super) async fn asked(
     api: &Api,
     node: NodeId,
     (question, within): (Question, Duration),

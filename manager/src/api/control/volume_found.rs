@@ -1,15 +1,17 @@
 //! Volumes that nodes had before the cluster knew of them: a Swarm's that is left behind, or made by hand. Whoever mounts one
 //! is to find its data, so the nodes are asked before the first task is placed, and what they have becomes known.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use shoal_core::orchestrator::evict::is_lost;
 use shoal_core::plan::Plan;
 use shoal_core::scheduler::filter::Request as Fit;
 use shoal_core::scheduler::volumes::node_bound;
 use shoal_core::state::{Group, State};
+use shoal_proto::container::MountKind;
 use shoal_proto::id::NodeId;
-use shoal_proto::service::{Mode, ServiceSpec};
+use shoal_proto::service::{Mode, ServiceSpec, TaskTemplate};
 use shoal_proto::volume::Volume;
 use shoal_proto::wire;
 use tonic::Status;
@@ -17,6 +19,10 @@ use tonic::Status;
 use super::volume::ask_all;
 use super::volume_rows::Heard;
 use crate::api::Api;
+
+/// How long a write waits for a node that does not respond. Longer than it takes to declare a node down.
+const LATE_NODE_WAIT: Duration = Duration::from_secs(14);
+const LATE_NODE_POLL: Duration = Duration::from_millis(250);
 
 /// What was found, by name and node.
 #[derive(Debug, Clone, Default)]
@@ -40,10 +46,15 @@ pub(super) async fn look(api: &Api, services: &[ServiceSpec], external: &[String
         .map(String::as_str)
         .filter(|name| unknown(name))
         .collect();
-    if mounts.is_empty() && external.is_empty() {
+    let changed = changed_options(&state, services);
+    if mounts.is_empty() && external.is_empty() && changed.is_empty() {
         return Ok(Found::default());
     }
-    let heard = Seen(ask_all(api, &state, false).await);
+    let heard = ask_patiently(api).await;
+    let state = api.inner.machine.state();
+    for mount in changed {
+        heard.check_options(&state, mount)?;
+    }
     for name in mounts.iter().map(|(.., name)| name).chain(&external) {
         heard.check(&state, name, external.contains(name))?;
     }
@@ -66,6 +77,61 @@ pub(super) async fn look(api: &Api, services: &[ServiceSpec], external: &[String
     Ok(found)
 }
 
+/// Queries all nodes, again while one has neither responded nor been declared down: it may have just joined or failed.
+async fn ask_patiently(api: &Api) -> Seen {
+    let deadline = Instant::now() + LATE_NODE_WAIT;
+    loop {
+        let heard = ask_all(api, &api.inner.machine.state(), false).await;
+        let state = api.inner.machine.state();
+        let is_late = |(id, seen): (&NodeId, &Result<_, _>)| {
+            seen.is_err() && state.node(*id).is_some_and(|node| !is_lost(node))
+        };
+        if !heard.iter().any(is_late) || Instant::now() >= deadline {
+            return Seen(heard);
+        }
+        tokio::time::sleep(LATE_NODE_POLL).await;
+    }
+}
+
+/// The name and the driver options of a mounted volume.
+type VolumeOptions<'a> = (&'a str, &'a BTreeMap<String, String>);
+
+fn volume_options(template: &TaskTemplate) -> impl Iterator<Item = VolumeOptions<'_>> {
+    template
+        .container
+        .mounts
+        .iter()
+        .filter_map(|mount| match &mount.kind {
+            MountKind::Volume {
+                name, driver_options, ..
+            } if !name.is_empty() => Some((name.as_str(), driver_options)),
+            _ => None,
+        })
+}
+
+/// The volumes whose driver options differ from those in the running service, or that are new and have options.
+fn changed_options<'a>(state: &State, services: &'a [ServiceSpec]) -> Vec<VolumeOptions<'a>> {
+    let mut changed = Vec::new();
+    for spec in services {
+        let running = state
+            .service_named(&spec.name)
+            .and_then(|service| state.revision(service.revision));
+        let before: BTreeMap<_, _> = running
+            .into_iter()
+            .flat_map(|revision| volume_options(&revision.template))
+            .collect();
+        let differs = |(name, options): &VolumeOptions<'_>| {
+            before
+                .get(name)
+                .map_or(!options.is_empty(), |before| before != options)
+        };
+        changed.extend(volume_options(&spec.template).filter(differs));
+    }
+    // Placeholders have other values on each node.
+    changed.retain(|(_, options)| !options.values().any(|value| value.contains("{{")));
+    changed
+}
+
 /// What the nodes answered.
 struct Seen(Heard);
 
@@ -75,6 +141,23 @@ impl Seen {
             seen.iter().flatten().any(|volume| volume.name == name)
         };
         self.0.iter().filter(has).map(|(node, _)| *node)
+    }
+
+    /// The Engine keeps the options of an existing volume, whatever a mount asks for.
+    fn check_options(&self, state: &State, (name, options): VolumeOptions<'_>) -> Result<(), Status> {
+        let differs = |volume: &wire::VolumeSeen| volume.name == name && volume.options != *options;
+        let nodes = self
+            .0
+            .iter()
+            .filter(|(_, seen)| seen.iter().flatten().any(differs));
+        let nodes = names(state, nodes.map(|(node, _)| node));
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "volume {name} exists with other driver options on {nodes}, and a volume never changes. Give it another name, \
+             or stop the services that use it and run `shoal volume rm --node NODE {name}` for each of those nodes"
+        )))
     }
 
     /// A volume that nobody has is missing only if all have been heard that may come back with it.

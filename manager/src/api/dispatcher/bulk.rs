@@ -47,6 +47,10 @@ pub(crate) enum Question {
     Paths(wire::LookForPaths),
     /// Which ports of the host something else has.
     Ports(wire::LookForPorts),
+    /// Whether the node has an image.
+    InspectImage(String),
+    /// To delete the images that it pulled, except these.
+    PruneImages(wire::PruneImages),
 }
 
 /// One piece of an answer.
@@ -64,6 +68,8 @@ pub(crate) enum BulkAnswer {
     Paths(wire::PathsSeen),
     /// Who has which port.
     Ports(wire::PortsSeen),
+    /// An image on the node.
+    LocalImage(wire::LocalImage),
     /// The last piece: what went wrong, or nothing.
     End(String),
 }
@@ -124,6 +130,8 @@ pub(crate) async fn ask(
         Question::RemoveVolume(volume) => bulk_down::Message::RemoveVolume(volume),
         Question::Paths(paths) => bulk_down::Message::LookForPaths(paths),
         Question::Ports(ports) => bulk_down::Message::LookForPorts(ports),
+        Question::InspectImage(image) => bulk_down::Message::InspectImage(image),
+        Question::PruneImages(keep) => bulk_down::Message::PruneImages(keep),
     };
     let sent = down
         .send(Ok(wire::BulkDown {
@@ -236,6 +244,7 @@ async fn pump(
             Some(bulk_up::Message::Volumes(seen)) => (seen.request, BulkAnswer::Volumes(seen)),
             Some(bulk_up::Message::Paths(seen)) => (seen.request, BulkAnswer::Paths(seen)),
             Some(bulk_up::Message::Ports(seen)) => (seen.request, BulkAnswer::Ports(seen)),
+            Some(bulk_up::Message::LocalImage(image)) => (image.request, BulkAnswer::LocalImage(image)),
             Some(bulk_up::Message::End(end)) => (end.request, BulkAnswer::End(end.error)),
             // What is said in a pipe, or first.
             Some(

@@ -233,6 +233,7 @@ fn description(g: &mut Gen) -> NodeDescription {
         generic: g.maybe(things),
         level: g.below(9) as u32,
         network_problems: g.list(Gen::word),
+        full_disk: g.list(Gen::word).pop(),
     }
 }
 

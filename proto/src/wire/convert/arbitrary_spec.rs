@@ -482,5 +482,7 @@ pub(super) fn cluster_spec(g: &mut Gen) -> ClusterSpec {
         overlay_subnet: g.one(&["10.255.0.0/16", "100.64.0.0/10"]).parse().unwrap(),
         content_history_limit: 1 + g.below(9) as u32,
         privileged: g.one(&[Privileged::Allow, Privileged::Refuse]),
+        always_resolve_images: g.one(&[false, true]),
+        prune_images: g.one(&[false, true]),
     }
 }

@@ -43,6 +43,7 @@ pub(super) fn view_change(g: &mut Gen) -> ViewChange {
             ports: settings(g).ingress_ports,
         }),
         endpoints: parts(g, |g| Endpoint {
+            names: g.list(Gen::word),
             service: g.id(),
             slot: g.maybe(Gen::number),
             node: g.id(),

@@ -25,6 +25,8 @@ impl From<&ClusterSpec> for wire::ClusterSpec {
             overlay_subnet: spec.overlay_subnet.to_string(),
             content_history_limit: spec.content_history_limit,
             privileged: wire::Privileged::from(spec.privileged).into(),
+            always_resolve_images: spec.always_resolve_images,
+            prune_images: spec.prune_images,
         }
     }
 }
@@ -128,6 +130,8 @@ impl TryFrom<wire::ClusterSpec> for ClusterSpec {
                 limit => within_u32(limit, 1..=1_000, "content_history_limit")?,
             },
             privileged: enumeration::<wire::Privileged, _>(spec.privileged, "privileged")?,
+            always_resolve_images: spec.always_resolve_images,
+            prune_images: spec.prune_images,
         })
     }
 }

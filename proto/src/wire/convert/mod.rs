@@ -9,6 +9,7 @@ mod container;
 mod content;
 mod engine;
 mod generic;
+mod health;
 mod meta;
 mod mount;
 mod node;

@@ -4,6 +4,7 @@ use super::Invalid;
 use super::checks::{absolute, enumeration, map, name, optional_id, required, text};
 use crate::container::{ConfigUse, FileTarget, Mount, MountKind, SecretUse};
 use crate::limits::NAME_MAX;
+use crate::placeholder::{self, Piece};
 use crate::wire::{self, mount};
 
 impl From<&Mount> for wire::Mount {
@@ -96,12 +97,19 @@ impl TryFrom<wire::Mount> for Mount {
     }
 }
 
-/// Empty stands for an anonymous volume.
+/// An empty name is an anonymous volume. Placeholders such as `{{.Task.Slot}}` are expanded on the node.
 fn volume_name(value: String) -> Result<String, Invalid> {
     if value.is_empty() {
         return Ok(value);
     }
-    name(value, 255, "volume.name")
+    let pieces =
+        placeholder::pieces(&value).map_err(|error| Invalid::new("volume.name", error.to_string()))?;
+    let sample = pieces.into_iter().map(|piece| match piece {
+        Piece::Text(text) => text,
+        Piece::Value(_) | Piece::Label(_) => "1",
+    });
+    name(sample.collect(), 255, "volume.name")?;
+    Ok(value)
 }
 
 fn propagation(value: String) -> Result<String, Invalid> {

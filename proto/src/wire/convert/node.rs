@@ -174,6 +174,7 @@ impl From<&NodeDescription> for wire::NodeDescription {
             generic: node.generic.as_ref().map(things_out),
             level: node.level,
             network_problems: node.network_problems.clone(),
+            full_disk: node.full_disk.clone(),
         }
     }
 }
@@ -203,6 +204,7 @@ impl TryFrom<wire::NodeDescription> for NodeDescription {
             generic: node.generic.map(things_in).transpose().at("generic")?,
             level: node.level,
             network_problems: texts(node.network_problems, "network_problems")?,
+            full_disk: node.full_disk.map(|path| text(path, "full_disk")).transpose()?,
         })
     }
 }

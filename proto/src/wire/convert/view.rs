@@ -232,6 +232,7 @@ impl From<(&TaskId, &Endpoint)> for wire::Endpoint {
             on: on_networks(&endpoint.addresses, &endpoint.aliases),
             mesh: endpoint.mesh.map(|network| network.to_string()),
             ready: endpoint.state == EndpointState::Ready,
+            names: endpoint.names.clone(),
         }
     }
 }
@@ -250,6 +251,7 @@ impl TryFrom<wire::Endpoint> for (TaskId, Endpoint) {
                 addresses,
                 aliases,
                 mesh: optional_id(endpoint.mesh, "mesh")?,
+                names: super::checks::texts(endpoint.names, "names")?,
                 state: if endpoint.ready {
                     EndpointState::Ready
                 } else {

@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use shoal_proto::container::{ContainerSpec, FileTarget, MountKind};
-use shoal_proto::service::{
+use crate::container::{ContainerSpec, FileTarget, MountKind};
+use crate::service::{
     EndpointMode, Mode, NetworkTarget, Placement, SLOT_ATTEMPTS_MAX, Service, ServiceSettings, ServiceSpec,
     TaskTemplate,
 };
-use shoal_proto::update::{FailureAction, UpdatePolicy};
+use crate::update::{FailureAction, UpdatePolicy};
 
-use shoal_proto::constraint::{self, ConstraintError, SpreadError};
-use shoal_proto::placeholder::{UnknownPlaceholder, pieces};
+use crate::constraint::{self, ConstraintError, SpreadError};
+use crate::placeholder::{UnknownPlaceholder, pieces};
 
 /// Longest name of a service; names are DNS labels. Swarm's.
 pub const NAME_MAX: usize = 63;
@@ -179,6 +179,20 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     check_resources(&spec.template)?;
     check_ports(spec)?;
     check_container(&spec.template)
+}
+
+/// Every check that a manager makes of a spec without looking at the cluster: that of the API, and [`validate`].
+///
+/// # Errors
+/// The first problem, as a message.
+#[cfg(feature = "wire")]
+pub fn as_request(spec: &ServiceSpec) -> Result<(), String> {
+    let decoded = ServiceSpec::try_from(crate::wire::ServiceSpec::from(spec)).map_err(|invalid| {
+        let outer = ["template.container.", "template.", "settings."];
+        let field = outer.iter().find_map(|outer| invalid.path.strip_prefix(outer));
+        format!("{}: {}", field.unwrap_or(&invalid.path), invalid.why)
+    })?;
+    validate(&decoded).map_err(|error| error.to_string())
 }
 
 /// Checks what a service may become.

@@ -1,4 +1,4 @@
-//! Ids as people know them, and spans of time. Text only.
+//! Text for operators: names in place of ids, durations, and shell quoting.
 
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::{Actor, Cause};
@@ -8,26 +8,26 @@ use shoal_proto::time::Timestamp;
 use crate::state::State;
 
 /// The host's name; its id where it has none yet, or is gone.
-pub(super) fn node_name(state: &State, id: NodeId) -> String {
+pub(crate) fn node_name(state: &State, id: NodeId) -> String {
     state
         .node(id)
         .map_or_else(|| id.to_string(), |node| node.name().into_owned())
 }
 
 /// A node as a command takes it: by its name, or by its id where another node has the same name.
-pub(super) fn node_for_command(state: &State, id: NodeId) -> String {
+pub(crate) fn node_for_command(state: &State, id: NodeId) -> String {
     let name = node_name(state, id);
     let same = state.nodes().filter(|node| node.name() == name).count();
     if same > 1 { id.to_string() } else { name }
 }
 
 /// The end of an id, as tables show it.
-pub(super) fn short(id: TaskId) -> String {
+pub(crate) fn short(id: TaskId) -> String {
     id.text()[13..].to_owned()
 }
 
 /// A reason with the names of nodes in place of their ids.
-pub(super) fn reason(state: &State, reason: &Reason) -> String {
+pub(crate) fn reason(state: &State, reason: &Reason) -> String {
     let ids: Vec<NodeId> = match reason {
         Reason::NodeDown(id) | Reason::NodeRemoved(id) | Reason::NodeDrained(id) | Reason::Rebalanced(id) => {
             vec![*id]
@@ -58,7 +58,7 @@ fn elsewhere(obstacle: &Obstacle) -> Option<NodeId> {
 }
 
 /// Who did it, and what: `stack deploy shop by ann`.
-pub(super) fn cause(cause: &Cause) -> String {
+pub(crate) fn cause(cause: &Cause) -> String {
     let what = cause.action.as_str();
     let by = match &cause.actor {
         Actor::Leader => String::new(),
@@ -70,7 +70,7 @@ pub(super) fn cause(cause: &Cause) -> String {
 }
 
 /// How long: `35 s`, `4 min`, `2 h`, `3 d`.
-pub(super) fn since(now: Timestamp, at: Timestamp) -> String {
+pub(crate) fn since(now: Timestamp, at: Timestamp) -> String {
     span(now.ms_since(at))
 }
 
@@ -86,7 +86,7 @@ pub(crate) fn span(ms: u64) -> String {
 }
 
 /// A word of a command line, quoted where a shell would read more than itself in it.
-pub(super) fn quoted(word: &str) -> String {
+pub(crate) fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
         return word.to_owned();

@@ -1,10 +1,10 @@
 //! Every mistake is refused with its name, and nothing else is.
 
-use shoal_proto::container::{ConfigUse, FileTarget, Mount, MountKind, SecretUse};
-use shoal_proto::service::{
+use crate::container::{ConfigUse, FileTarget, Mount, MountKind, SecretUse};
+use crate::service::{
     EndpointMode, HostPort, IngressPort, Mode, NetworkTarget, NetworkUse, Protocol, ServiceSpec, TaskTemplate,
 };
-use shoal_proto::update::FailureAction;
+use crate::update::FailureAction;
 
 use super::{SpecError, validate};
 

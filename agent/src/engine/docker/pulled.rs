@@ -1,0 +1,111 @@
+//! The ledger of the images that this agent pulled. Only those are ever pruned: an image that was shipped, built or already
+//! on the node is not in it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use bollard::query_parameters::RemoveImageOptions;
+use serde::{Deserialize, Serialize};
+use shoal_proto::time::Timestamp;
+
+use super::{DockerEngine, image};
+use crate::engine::EngineResult;
+use crate::{atomic_file, clock};
+
+/// An image that no revision has named yet stays for this long, because `stack pull` runs ahead of its deploy.
+const UNUSED_GRACE_MS: u64 = 24 * 3_600_000;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct PulledImage {
+    /// If the reference has another id now, somebody else has tagged or loaded that image.
+    id: Option<String>,
+    pulled_at: Timestamp,
+    /// Whether a revision has named it.
+    was_kept: bool,
+}
+
+/// By the reference that was pulled.
+type Ledger = BTreeMap<String, PulledImage>;
+
+/// A ledger that is missing or damaged only means that its images stay.
+fn load(file: &Path) -> Ledger {
+    std::fs::read(file)
+        .ok()
+        .and_then(|bytes| serde_json::from_slice(&bytes).ok())
+        .unwrap_or_default()
+}
+
+fn save(file: &Path, ledger: &Ledger) {
+    let bytes = serde_json::to_vec(ledger).expect("the ledger is plain data");
+    if let Err(error) = atomic_file::replace(file, &bytes) {
+        tracing::warn!(%error, file = %file.display(), "cannot write the list of pulled images");
+    }
+}
+
+/// What identifies an image's content: its digest, or else the whole reference.
+fn key(reference: &str) -> &str {
+    reference.split_once('@').map_or(reference, |(_, digest)| digest)
+}
+
+pub(super) async fn record(engine: &DockerEngine, reference: &str) -> EngineResult<()> {
+    let Some(file) = &engine.pull_ledger else {
+        return Ok(());
+    };
+    let id = image::inspect(engine, reference)
+        .await?
+        .and_then(|image| image.id);
+    let file = file.lock().await;
+    let mut ledger = load(&file);
+    ledger.insert(
+        reference.to_owned(),
+        PulledImage {
+            id,
+            pulled_at: clock::now(),
+            was_kept: false,
+        },
+    );
+    save(&file, &ledger);
+    Ok(())
+}
+
+pub(super) async fn prune(engine: &DockerEngine, keep: &[String]) -> EngineResult<()> {
+    let Some(file) = &engine.pull_ledger else {
+        return Ok(());
+    };
+    let keep: BTreeSet<&str> = keep.iter().map(|reference| key(reference)).collect();
+    let file = file.lock().await;
+    let before = load(&file);
+    let mut ledger = Ledger::new();
+    for (reference, mut pulled) in before.clone() {
+        let is_kept = keep.contains(key(&reference));
+        pulled.was_kept |= is_kept;
+        let is_due =
+            !is_kept && (pulled.was_kept || clock::now().ms_since(pulled.pulled_at) > UNUSED_GRACE_MS);
+        if !is_due || !remove(engine, &reference, &pulled).await? {
+            ledger.insert(reference, pulled);
+        }
+    }
+    if ledger != before {
+        save(&file, &ledger);
+    }
+    Ok(())
+}
+
+/// Returns whether the image is gone. The Engine refuses to delete one that a container uses.
+async fn remove(engine: &DockerEngine, reference: &str, pulled: &PulledImage) -> EngineResult<bool> {
+    if image::inspect(engine, reference)
+        .await?
+        .is_none_or(|image| image.id != pulled.id)
+    {
+        return Ok(true);
+    }
+    let removed = engine
+        .client()?
+        .remove_image(reference, None::<RemoveImageOptions>, None)
+        .await;
+    match &removed {
+        Ok(_) => tracing::info!(image = reference, "deleted an image that no revision names"),
+        Err(error) => tracing::debug!(image = reference, %error, "an unused image was not deleted"),
+    }
+    Ok(removed.is_ok())
+}

@@ -1,0 +1,193 @@
+//! `shoal cluster status`.
+
+use clap::Args;
+use serde_json::json;
+use shoal_proto::health::Problem;
+
+use super::{cluster_spare, warn};
+use crate::client::{ClusterStatus, ManagerRow, PausedRestore};
+use crate::exit::{Ends, Exit};
+use crate::render::output::{Format, say};
+use crate::render::table::{Table, since};
+use crate::render::{escape, inspect};
+use crate::session::Session;
+
+/// Arguments of `cluster status`.
+#[derive(Debug, Args)]
+pub struct StatusArgs {
+    /// Exit with 8 if anything needs attention. Without a quorum the exit code is always 6
+    #[arg(long)]
+    check: bool,
+    /// table or json
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        default_value = "table",
+        hide_possible_values = true
+    )]
+    format: Format,
+}
+
+pub(super) async fn run(session: &Session, args: StatusArgs) -> anyhow::Result<Exit> {
+    let status = session.cluster().await?.status().await?;
+    if args.format == Format::Json {
+        say(&format!("{}\n", as_data(&status)));
+    } else {
+        say(&[
+            health_report(&status),
+            summary(&status),
+            managers(&status.managers),
+        ]
+        .concat());
+        say(&status.paused.as_ref().map(pause_report).unwrap_or_default());
+        warn(&status.warnings);
+    }
+    match status.health {
+        _ if status.quorum_lost => Ok(Exit::NoManager),
+        Some(health) if args.check && health.state.is_problem() => Ok(Exit::Differs),
+        None if args.check => Err(Ends::with(
+            Exit::Refused,
+            "the leader is too old to report health: upgrade every manager (`shoal version` lists them)",
+        )),
+        _ => Ok(Exit::Done),
+    }
+}
+
+fn health_report(status: &ClusterStatus) -> String {
+    let Some(health) = &status.health else {
+        return String::new();
+    };
+    let heading = format!("Health:    {}\n", escape::line(&health.to_string()));
+    if status.problems.is_empty() {
+        return heading;
+    }
+    let mut table = Table::new(&["PROBLEM", "HEALTH", "SINCE", "REASON"]);
+    for Problem { kind, name, health } in &status.problems {
+        table.row(vec![
+            format!("{kind} {name}"),
+            health.state.to_string(),
+            since(health.since),
+            health.reason.clone(),
+        ]);
+    }
+    format!("{heading}\n{}\n", table.render())
+}
+
+fn summary(status: &ClusterStatus) -> String {
+    // Without a quorum, the counts are those of the last moment that had one.
+    let then = if status.quorum_lost { " (last known)" } else { "" };
+    let margin = match status.managers_may_be_lost {
+        _ if status.quorum_lost => "no quorum".to_owned(),
+        count => format!("{count} more may be lost"),
+    };
+    // The spare capacity assumes that everything else works.
+    let spare = status.spare.as_ref().filter(|_| status.problems.is_empty());
+    let lines = [
+        ("Cluster:", Some(status.id.clone())),
+        (
+            "Nodes:",
+            Some(format!("{} ready of {}{then}", status.nodes.0, status.nodes.1)),
+        ),
+        (
+            "Services:",
+            Some(format!(
+                "{}, {} tasks running{then}",
+                status.services, status.tasks_running
+            )),
+        ),
+        ("Managers:", Some(format!("{}; {margin}", status.managers.len()))),
+        ("Spare:", spare.map(cluster_spare::line)),
+        (
+            "Autolock:",
+            status
+                .autolock
+                .then(|| "managers need the unlock key to start".to_owned()),
+        ),
+        (
+            "Root:",
+            status
+                .ca
+                .rotation
+                .as_ref()
+                .map(|progress| format!("being rotated, {progress}")),
+        ),
+        ("Level:", Some(status.level.to_string())),
+    ];
+    lines
+        .into_iter()
+        .filter_map(|(label, text)| Some(format!("{label:<11}{}\n", text?)))
+        .collect()
+}
+
+fn managers(managers: &[ManagerRow]) -> String {
+    let mut table = Table::new(&["MANAGER", "ADDRESS", "STATUS", "VERSION"]);
+    for manager in managers {
+        let state = match manager {
+            ManagerRow { disk_full: true, .. } => "disk full",
+            ManagerRow { leader: true, .. } => "leader",
+            ManagerRow { reachable: false, .. } => "unreachable",
+            ManagerRow { voter: true, .. } => "reachable",
+            _ => "learner",
+        };
+        table.row(vec![
+            manager.hostname.clone(),
+            manager.addr.clone(),
+            state.to_owned(),
+            manager.version.clone(),
+        ]);
+    }
+    format!("\n{}", table.render())
+}
+
+fn pause_report(paused: &PausedRestore) -> String {
+    let heading = format!(
+        "\nScheduling is paused after the restore of a backup from {}. `shoal cluster resume` starts it.\n",
+        inspect::time(paused.backup_at)
+    );
+    if paused.differences.is_empty() {
+        return heading;
+    }
+    let mut table = Table::new(&["NODE", "DIFFERENCE FROM THE BACKUP"]);
+    for (node, description) in &paused.differences {
+        table.row(vec![node.clone(), description.clone()]);
+    }
+    format!("{heading}\n{}", table.render())
+}
+
+fn pause_data(paused: &PausedRestore) -> serde_json::Value {
+    let differences = paused
+        .differences
+        .iter()
+        .map(|(node, text)| json!({"Node": node, "Description": text}));
+    json!({
+        "BackupAt": inspect::time(paused.backup_at),
+        "RestoredAt": inspect::time(paused.restored_at),
+        "Differences": differences.collect::<Vec<_>>(),
+    })
+}
+
+fn as_data(status: &ClusterStatus) -> serde_json::Value {
+    let manager = |m: &ManagerRow| json!({"NodeID": m.node, "Hostname": m.hostname, "Addr": m.addr, "Leader": m.leader, "Reachable": m.reachable, "Voter": m.voter, "DiskFull": m.disk_full, "Version": m.version});
+    let problem =
+        |one: &Problem| json!({"Kind": one.kind, "Name": one.name, "Health": inspect::health(&one.health)});
+    json!({
+        "ID": status.id,
+        "Health": status.health.as_ref().map(inspect::health),
+        "Problems": status.problems.iter().map(problem).collect::<Vec<_>>(),
+        "QuorumLost": status.quorum_lost,
+        "Index": status.index,
+        "AgeMs": status.age_ms,
+        "NodesReady": status.nodes.0,
+        "Nodes": status.nodes.1,
+        "Services": status.services,
+        "TasksRunning": status.tasks_running,
+        "ManagersMayBeLost": status.managers_may_be_lost,
+        "Managers": status.managers.iter().map(manager).collect::<Vec<_>>(),
+        "Level": status.level,
+        "Paused": status.paused.as_ref().map(pause_data),
+        "Autolock": status.autolock,
+        "RootRotation": status.ca.rotation,
+        "Warnings": status.warnings,
+        "Spare": status.spare.as_ref().map(cluster_spare::data),
+    })
+}

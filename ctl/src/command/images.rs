@@ -1,0 +1,280 @@
+//! What a deploy checks about images: the digest behind a tag, that the image exists, and the volumes that it declares.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use shoal_proto::constraint;
+use shoal_proto::container::PullPolicy;
+use shoal_proto::registry::registry_of;
+use shoal_proto::service::{Platform, ServiceSpec, TaskTemplate};
+
+use super::warn;
+use crate::client::{Cluster, Credential};
+use crate::compose::Converted;
+use crate::exit::{self, Ends, Exit};
+
+/// How long the nodes may take to list the volumes of a deploy's images. A node that has just died never responds.
+const VOLUMES_WITHIN: Duration = Duration::from_millis(1_500);
+/// How registries say that a tag does not exist.
+const MISSING: [&str; 3] = ["manifest unknown", "name unknown", ": not found"];
+
+/// When a tag is turned into a digest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Resolve {
+    /// At every deployment.
+    Always,
+    /// When the image in the file is another one than the service runs.
+    Changed,
+    /// Not at all.
+    #[value(alias = "missing")]
+    Never,
+}
+
+/// A digest, and the platforms that the image was built for.
+pub(super) type Resolved = (Option<String>, Vec<Platform>);
+
+/// Resolves tags, each once.
+pub(super) struct Resolver<'a> {
+    cluster: &'a mut Cluster,
+    /// By registry.
+    credentials: &'a BTreeMap<String, Credential>,
+    /// By image: the registry's response, and why it has no digest.
+    known: BTreeMap<String, (Resolved, String)>,
+}
+
+impl<'a> Resolver<'a> {
+    pub(super) const fn new(cluster: &'a mut Cluster, credentials: &'a BTreeMap<String, Credential>) -> Self {
+        Self {
+            cluster,
+            credentials,
+            known: BTreeMap::new(),
+        }
+    }
+
+    /// Pins the services of a file. `running` holds the current specs by name, and `flag` is `--resolve-image`.
+    pub(super) async fn pin_all(
+        &mut self,
+        services: impl Iterator<Item = &mut ServiceSpec>,
+        running: &BTreeMap<String, ServiceSpec>,
+        flag: Option<Resolve>,
+    ) -> anyhow::Result<()> {
+        let always =
+            flag.is_none() && !running.is_empty() && self.cluster.spec().await?.always_resolve_images;
+        for service in services.filter(|service| !service.template.container.image.contains('@')) {
+            let container = &service.template.container;
+            let current = running.get(&service.name).map(|spec| &spec.template);
+            let current = current.filter(|template| template.container.image == container.image);
+            let when = match (flag, container.pull) {
+                (Some(Resolve::Never), _) => Resolve::Never,
+                (_, PullPolicy::Always) => Resolve::Always,
+                (None, PullPolicy::Missing) if always => Resolve::Always,
+                (flag, _) => flag.unwrap_or(Resolve::Changed),
+            };
+            let is_default = flag.is_none() && container.pull == PullPolicy::Missing;
+            match (when, current) {
+                (Resolve::Never, None) => {}
+                (Resolve::Never, Some(current)) => set(service, resolved_for(current)),
+                (Resolve::Changed, Some(current)) => self.keep(service, current, is_default).await?,
+                (Resolve::Always | Resolve::Changed, _) => self.pin(service, current).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Pins a service to the digest that its tag has now. If the registry does not tell, the digest of `current` stays.
+    pub(super) async fn pin(
+        &mut self,
+        service: &mut ServiceSpec,
+        current: Option<&TaskTemplate>,
+    ) -> anyhow::Result<()> {
+        let image = service.template.container.image.clone();
+        let is_first = !self.known.contains_key(&image);
+        let (mut resolved, failure) = self.look_up(&image).await?;
+        if resolved.0.is_none() {
+            let warning = if let Some(current) =
+                current.filter(|current| current.container.image_digest.is_some())
+            {
+                resolved = resolved_for(current);
+                format!("{image} keeps the digest that it runs, because the registry gave none: {failure}")
+            } else {
+                if current.is_none() && MISSING.iter().any(|words| failure.contains(words)) {
+                    self.require_on_a_node(service, &failure).await?;
+                }
+                format!("{image} has no digest, so nodes may run different contents of it: {failure}")
+            };
+            if is_first {
+                warn(&[warning]);
+            }
+        }
+        set(service, resolved);
+        Ok(())
+    }
+
+    /// Keeps the digest of `current`. With `compare`, warns if the tag has moved.
+    async fn keep(
+        &mut self,
+        service: &mut ServiceSpec,
+        current: &TaskTemplate,
+        compare: bool,
+    ) -> anyhow::Result<()> {
+        let image = &current.container.image;
+        let (digest, mut platforms) = resolved_for(current);
+        if let Some(digest) = &digest {
+            if compare
+                && self
+                    .look_up(image)
+                    .await?
+                    .0
+                    .0
+                    .is_some_and(|newest| newest != *digest)
+            {
+                warn(&[format!(
+                    "{image} has a new digest, and {} keeps the old one: deploy with --resolve-image always, or make that the \
+                     default with `shoal cluster update --resolve-images always`",
+                    service.name
+                )]);
+            }
+            if platforms.is_empty() && !service.template.placement.platforms_asked {
+                let ((_, built_for), failure) = self.look_up(&format!("{image}@{digest}")).await?;
+                if !failure.is_empty() {
+                    warn(&[format!(
+                        "nobody knows what {image} was built for, so any node may get it: {failure}"
+                    )]);
+                }
+                platforms = built_for;
+            }
+        }
+        set(service, (digest, platforms));
+        Ok(())
+    }
+
+    async fn look_up(&mut self, image: &str) -> anyhow::Result<(Resolved, String)> {
+        if !self.known.contains_key(image) {
+            let (digest, platforms, failure) =
+                self.cluster.resolve_image(image, self.credential(image)).await?;
+            self.known
+                .insert(image.to_owned(), ((digest, platforms), failure));
+        }
+        Ok(self.known[image].clone())
+    }
+
+    fn credential(&self, image: &str) -> Option<Credential> {
+        self.credentials.get(registry_of(image)).cloned()
+    }
+
+    /// Refuses an image that its registry lacks, unless a node that may run the service has it.
+    async fn require_on_a_node(&mut self, service: &ServiceSpec, failure: &str) -> anyhow::Result<()> {
+        let image = &service.template.container.image;
+        let found = match self.cluster.inspect_image(image, false, None).await {
+            // The managers are too old to tell.
+            Err(error) if exit::of(&error) == Exit::Refused => return Ok(()),
+            found => found?,
+        };
+        let constraints = constraint::parse_all(&service.template.placement.constraints)?;
+        let nodes = self.cluster.nodes(Vec::new()).await?;
+        let mut holders = nodes
+            .iter()
+            .map(|row| &row.node)
+            .filter(|node| found.possible_nodes.contains(&node.id.to_string()));
+        if holders.any(|node| constraints.iter().all(|constraint| constraint.holds(node))) {
+            return Ok(());
+        }
+        let name = &service.name;
+        Err(Ends::with(
+            Exit::Refused,
+            format!(
+                "the registry has no image {image} ({failure}), and neither has any node that may run {name}: push it, or correct \
+             the tag; nothing has changed"
+            ),
+        ))
+    }
+
+    /// Refuses to ship a directory that is mounted writable where the image declares a volume: it holds data.
+    pub(super) async fn refuse_data_directories(&mut self, stack: &Converted) -> anyhow::Result<()> {
+        for directory in &stack.writable_directories {
+            let Some(service) = stack
+                .spec
+                .services
+                .iter()
+                .find(|service| service.name == directory.service)
+            else {
+                continue;
+            };
+            let image = service.template.container.image_reference();
+            let found = self
+                .cluster
+                .inspect_image(&image, true, self.credential(&image))
+                .await;
+            if found
+                .unwrap_or_default()
+                .volumes
+                .iter()
+                .any(|volume| is_same_path(volume, &directory.target))
+            {
+                return Err(Ends::with(Exit::Usage, directory.refusal()));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_same_path(one: &str, other: &str) -> bool {
+    std::path::Path::new(one) == std::path::Path::new(other)
+}
+
+pub(super) fn set(service: &mut ServiceSpec, (digest, platforms): Resolved) {
+    service.template.container.image_digest = digest;
+    let placement = &mut service.template.placement;
+    if !placement.platforms_asked && !platforms.is_empty() {
+        placement.platforms = platforms;
+    }
+}
+
+/// What the image of a template was resolved to. Platforms that its file asked for say nothing about the image.
+pub(super) fn resolved_for(template: &TaskTemplate) -> Resolved {
+    let placement = &template.placement;
+    let platforms = if placement.platforms_asked {
+        Vec::new()
+    } else {
+        placement.platforms.clone()
+    };
+    (template.container.image_digest.clone(), platforms)
+}
+
+/// Warns of each `VOLUME` of an image that its service mounts nothing on. Only images that a node has are inspected.
+pub(super) async fn warn_of_anonymous_volumes(
+    cluster: &mut Cluster,
+    services: impl Iterator<Item = &ServiceSpec>,
+) {
+    let mut declared: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let inspect = async {
+        for service in services.filter(|service| !service.settings.mode.is_job()) {
+            let container = &service.template.container;
+            let image = container.image_reference();
+            if !declared.contains_key(&image) {
+                declared.insert(
+                    image.clone(),
+                    cluster
+                        .inspect_image(&image, false, None)
+                        .await
+                        .unwrap_or_default()
+                        .volumes,
+                );
+            }
+            let is_mounted = |path: &&String| {
+                container
+                    .mounts
+                    .iter()
+                    .any(|mount| is_same_path(&mount.destination, path))
+            };
+            for path in declared[&image].iter().filter(|path| !is_mounted(path)) {
+                warn(&[format!(
+                    "{} keeps {path} in an anonymous volume, which every new task starts afresh: mount a named volume there to keep the data",
+                    service.name
+                )]);
+            }
+        }
+    };
+    tokio::time::timeout(VOLUMES_WITHIN, inspect).await.ok();
+}

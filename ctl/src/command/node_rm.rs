@@ -1,0 +1,122 @@
+//! `shoal node rm`.
+
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::sleep;
+
+use super::{for_each, timed, warn};
+use crate::client::{Cluster, NodeUpdate};
+use crate::exit::{self, Ends, Exit};
+use crate::session::Session;
+use crate::wait::{self, Goal, WaitArgs};
+
+pub(super) const HELP: &str = "\
+A node that holds a service's volume is refused: move the volume first, or give it up with --force.
+
+Examples:
+  shoal node rm h3
+  shoal node rm --force h3    # the host is dead and will not come back
+  shoal node rm --cancel h3";
+
+/// The delay before progress is shown, and the interval between two checks whether the node is gone.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Arguments of `node rm`.
+#[derive(Debug, Args)]
+pub struct RmArgs {
+    /// Names, ids or unique prefixes
+    #[arg(required = true)]
+    nodes: Vec<String>,
+    /// Remove at once, even a node that holds volumes. The node cannot return
+    #[arg(short, long)]
+    force: bool,
+    /// Cancel a removal in progress, and make the node active again
+    #[arg(long, conflicts_with = "force")]
+    cancel: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+}
+
+pub(super) async fn run(session: &Session, args: RmArgs) -> anyhow::Result<Exit> {
+    let each = async {
+        let mut cluster = session.cluster().await?;
+        for_each(&args.nodes, async |node| {
+            if args.cancel {
+                cancel(&mut cluster, node).await?;
+            } else {
+                remove(&mut cluster, node, &args).await?;
+            }
+            args.wait.say(&format!("{node}\n"));
+            Ok(())
+        })
+        .await
+    };
+    args.wait.carry_out(each).await
+}
+
+async fn cancel(cluster: &mut Cluster, node: &str) -> anyhow::Result<()> {
+    if cluster.node(node).await?.plan.removing_since.is_none() {
+        let message = format!(
+            "node {node} is not being removed; `shoal node update --availability active {node}` ends a drain"
+        );
+        return Err(Ends::with(Exit::Refused, message));
+    }
+    let update = NodeUpdate {
+        availability: "active".to_owned(),
+        ..NodeUpdate::default()
+    };
+    warn(&cluster.update_node(node, update).await?.warnings);
+    Ok(())
+}
+
+/// The request decides the outcome, because a manager that removes itself cannot be asked afterwards.
+async fn remove(cluster: &mut Cluster, node: &str, args: &RmArgs) -> anyhow::Result<()> {
+    let id = cluster.node(node).await?.id.to_string();
+    let mut observer = cluster.clone();
+    let request = async {
+        loop {
+            match cluster.remove_node(&id, args.force, args.wait.detach).await {
+                // The manager's own limit. The observer applies --timeout.
+                Err(error) if exit::of(&error) == Exit::TimedOut => {}
+                Ok(done) if !args.force && !args.wait.detach => {
+                    return confirm(cluster, &id, &done.warnings).await;
+                }
+                done => return done.map(|done| warn(&done.warnings)),
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        ended = request => ended,
+        Err(error) = observe(&mut observer, &id, args.wait) => {
+            Err(Ends::with(exit::of(&error), format!("{error:#}; `shoal node rm --cancel {node}` cancels the removal")))
+        }
+    }
+}
+
+/// Shows the drain. Only ends with a timeout or an interruption.
+async fn observe(cluster: &mut Cluster, id: &str, wait: WaitArgs) -> anyhow::Result<()> {
+    sleep(POLL_INTERVAL).await;
+    match wait::services(cluster, vec![id.to_owned()], Goal::Drained, wait).await {
+        Err(error) if matches!(exit::of(&error), Exit::TimedOut | Exit::Interrupted) => Err(error),
+        _ => timed::within(Some(wait.timeout_ms()), std::future::pending()).await,
+    }
+}
+
+/// Waits until the node is gone. A leader that is removed responds early, with a warning.
+async fn confirm(cluster: &mut Cluster, id: &str, warnings: &[String]) -> anyhow::Result<()> {
+    warn(warnings);
+    while !warnings.is_empty()
+        && let Ok(node) = cluster.node(id).await
+    {
+        if node.plan.removing_since.is_none() {
+            return Err(Ends::with(
+                Exit::Refused,
+                format!("the removal of node {} was cancelled", node.name()),
+            ));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}

@@ -1,0 +1,159 @@
+//! `shoal node ls`.
+
+use serde_json::json;
+use shoal_proto::node::NodeState;
+
+use super::version;
+use crate::client::NodeRow;
+use crate::exit::Exit;
+use crate::render::inspect;
+use crate::render::output::{Item, ListArgs, print_list};
+use crate::render::table::{ago, natural, since};
+use crate::session::Session;
+
+pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Exit> {
+    let mut rows = session.cluster().await?.nodes(args.filters).await?;
+    rows.sort_by(|a, b| natural(&a.node.name(), &b.node.name()));
+    let mut head = vec![
+        "ID",
+        "HOSTNAME",
+        "STATUS",
+        "AVAILABILITY",
+        "MANAGER STATUS",
+        "ENGINE VERSION",
+        "SHOAL VERSION",
+        "ADDRESS",
+        "CPU FREE",
+        "MEMORY FREE",
+        "LAST SEEN",
+    ];
+    let mut items: Vec<Item> = rows.iter().map(item).collect();
+    // Most clusters have no such things, and need no empty column.
+    if rows.iter().any(|row| !lends(row).is_empty()) {
+        head.push("LENDS");
+    } else {
+        for item in &mut items {
+            item.cells.pop();
+        }
+    }
+    print_list(&args.print, &head, items)?;
+    Ok(Exit::Done)
+}
+
+/// Countable things that the node has for tasks: `gpu=2 licence=4`.
+fn lends(row: &NodeRow) -> String {
+    let known = row.node.status.description.as_ref();
+    let things = known.and_then(|known| known.generic.as_ref());
+    let words = things
+        .into_iter()
+        .flatten()
+        .map(|(kind, portion)| format!("{kind}={}", portion.size()));
+    words.collect::<Vec<_>>().join(" ")
+}
+
+fn item(row: &NodeRow) -> Item {
+    let node = &row.node;
+    let star = if row.is_self { " *" } else { "" };
+    let manager = row
+        .manager
+        .as_ref()
+        .map_or("", |m| match (m.leader, m.reachable) {
+            (true, _) => "leader",
+            (false, true) => "reachable",
+            (false, false) => "unreachable",
+        });
+    let engine = node
+        .status
+        .description
+        .as_ref()
+        .map_or("", |d| d.engine_version.as_str());
+    let availability = if node.plan.removing_since.is_some() {
+        "removing".to_owned()
+    } else {
+        node.plan.availability.to_string()
+    };
+    let status = match &node.status.state {
+        NodeState::Unknown if node.plan.keys.agent.is_none() => "no agent".to_owned(),
+        state => state.to_string(),
+    };
+    let ready = node
+        .status
+        .description
+        .as_ref()
+        .filter(|_| node.status.state == NodeState::Ready);
+    let problems = ready.map_or(&[][..], |known| &known.network_problems);
+    let note = match ready {
+        Some(known) if known.full_disk.is_some() => " (disk full)",
+        _ if !problems.is_empty() => " (network problem)",
+        _ => "",
+    };
+    let address = node
+        .status
+        .addr
+        .map(|address| address.to_string())
+        .unwrap_or_default();
+    let (cpu, memory) = capacity(row);
+    let total = node.status.description.as_ref().map(|known| known.resources);
+    Item {
+        id: node.id.to_string(),
+        cells: vec![
+            format!("{}{star}", node.id),
+            node.name().into_owned(),
+            format!("{status}{note}"),
+            availability.clone(),
+            manager.to_owned(),
+            engine.to_owned(),
+            version::of_node(row),
+            address.clone(),
+            cpu,
+            memory,
+            last_seen(row),
+            lends(row),
+        ],
+        data: json!({
+            "ID": node.id.to_string(),
+            "Hostname": node.name(),
+            "Status": status,
+            "Availability": availability,
+            "ManagerStatus": manager,
+            "EngineVersion": engine,
+            "AgentVersion": version::agent_version(row),
+            "ManagerVersion": row.manager.as_ref().map_or("", |manager| &manager.version),
+            "NetworkProblems": problems,
+            "Self": row.is_self,
+            "TasksRunning": row.tasks_running,
+            "Lends": lends(row),
+            "Labels": node.plan.labels,
+            "Health": inspect::health(&row.health),
+            "Addr": address,
+            "NanoCPUs": total.map(|total| total.nano_cpus),
+            "MemoryBytes": total.map(|total| total.memory_bytes),
+            "FreeNanoCPUs": row.unreserved.map(|free| free.nano_cpus),
+            "FreeMemoryBytes": row.unreserved.map(|free| free.memory_bytes),
+            "LastSeenMs": row.silent_ms,
+        }),
+    }
+}
+
+/// The columns CPU FREE and MEMORY FREE: unreserved and total.
+fn capacity(row: &NodeRow) -> (String, String) {
+    let total = row.node.status.description.as_ref().map(|known| &known.resources);
+    let Some((free, total)) = row.unreserved.as_ref().zip(total) else {
+        return Default::default();
+    };
+    let cores = |nano_cpus: u64| (nano_cpus as f64 / 1e7).round() / 100.0;
+    let gib = |bytes: u64| bytes as f64 / f64::from(1 << 30);
+    (
+        format!("{}/{}", cores(free.nano_cpus), cores(total.nano_cpus)),
+        format!("{:.1}/{:.1}GiB", gib(free.memory_bytes), gib(total.memory_bytes)),
+    )
+}
+
+fn last_seen(row: &NodeRow) -> String {
+    match row.silent_ms {
+        Some(0..1_000) => "now".to_owned(),
+        Some(silent_ms) => format!("{} ago", ago(silent_ms)),
+        None if row.node.status.state == NodeState::Down => since(row.node.status.since),
+        None => String::new(),
+    }
+}

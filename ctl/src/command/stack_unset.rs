@@ -1,0 +1,163 @@
+//! Refuses a deploy in which an unset variable would blank a value of a running service, as when the `.env` file is missing.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+use shoal_proto::service::{Mode, ServiceSpec};
+
+use crate::compose::Loaded;
+use crate::compose::unset::UnsetUse;
+use crate::exit::{Ends, Exit};
+
+/// Blanked values that the error names.
+const NAMED_MAX: usize = 10;
+
+/// `wanted` are the services of the file, and `running` the current specs by name.
+pub(super) fn check(
+    loaded: &Loaded,
+    wanted: &[ServiceSpec],
+    running: &BTreeMap<String, ServiceSpec>,
+) -> anyhow::Result<()> {
+    let blanks = |used: &&UnsetUse| {
+        let name = format!("{}_{}", loaded.stack, used.service);
+        let specs = wanted
+            .iter()
+            .find(|spec| spec.name == name)
+            .zip(running.get(&name));
+        specs.is_some_and(|(wanted, running)| is_blanked(used, wanted, running))
+    };
+    let describe =
+        |used: &UnsetUse| format!("{} (for {} of service {})", used.variable, used.key, used.service);
+    let blanked: Vec<String> = loaded
+        .unset
+        .iter()
+        .filter(blanks)
+        .take(NAMED_MAX)
+        .map(describe)
+        .collect();
+    if blanked.is_empty() {
+        return Ok(());
+    }
+    Err(Ends::with(
+        Exit::Refused,
+        format!(
+            "these variables are not set, and the deploy would blank values that are in use: {}. Set them or pass --env-file. If that \
+         is intended, write ${{NAME:-}} or pass --allow-unset. Nothing has changed",
+            blanked.join(", ")
+        ),
+    ))
+}
+
+fn is_blanked(used: &UnsetUse, wanted: &ServiceSpec, running: &ServiceSpec) -> bool {
+    let (new, old) = (part(&used.key, wanted), part(&used.key, running));
+    match (new, old) {
+        // A value that was a number falls back to its default.
+        (new @ Value::Number(_), old) => new != old,
+        (new, old) => text_len(&new) < text_len(&old),
+    }
+}
+
+/// The part of a spec that a Compose key sets. Null for a key whose loss does no harm or is refused anyway.
+fn part(key: &str, spec: &ServiceSpec) -> Value {
+    let (template, container) = (&spec.template, &spec.template.container);
+    if let Some(name) = key.strip_prefix("environment.") {
+        return json!(
+            container
+                .env
+                .iter()
+                .find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='))
+        );
+    }
+    match key {
+        "command" => json!(container.command),
+        "entrypoint" => json!(container.entrypoint),
+        "labels" => json!(container.labels),
+        "hostname" => json!(container.hostname),
+        "user" => json!(container.user),
+        "working_dir" => json!(container.dir),
+        "healthcheck" => json!(container.health),
+        "volumes" => json!(container.mounts),
+        "logging" => json!(template.log_driver),
+        "ports" => {
+            let ingress = spec.settings.ingress_ports.iter().map(|port| port.published_port);
+            let all = ingress.chain(template.host_ports.iter().map(|port| port.published_port));
+            json!(
+                all.filter(|port| *port != 0)
+                    .map(|port| port.to_string())
+                    .collect::<Vec<_>>()
+            )
+        }
+        "deploy.replicas" | "scale" => match spec.settings.mode {
+            Mode::Replicated { replicas } => json!(replicas),
+            _ => Value::Null,
+        },
+        "deploy.labels" => json!(spec.settings.labels),
+        "deploy.placement" => json!(template.placement.constraints),
+        "deploy.resources" => json!(json!(template.resources).to_string()),
+        _ => Value::Null,
+    }
+}
+
+/// The length of all texts in a value.
+fn text_len(value: &Value) -> usize {
+    match value {
+        Value::String(text) => text.len(),
+        Value::Array(items) => items.iter().map(text_len).sum(),
+        Value::Object(fields) => fields.values().map(text_len).sum(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check;
+    use crate::compose::{Input, Loaded, Options, convert, load};
+
+    fn loaded(body: &str, env: &[(&str, &str)]) -> Loaded {
+        let options = Options {
+            files: vec![Input::Text(
+                "c.yml".to_owned(),
+                format!("services:\n  db:\n    image: x\n    {body}\n"),
+            )],
+            stack_name: Some("st".to_owned()),
+            env: env
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect(),
+            ..Options::default()
+        };
+        load(&options).unwrap()
+    }
+
+    #[test]
+    fn only_an_unset_variable_that_blanks_a_running_value_is_refused() {
+        for (body, is_refused) in [
+            ("environment: {PASSWORD: '${PW}'}", true),
+            ("environment: ['URL=postgres://app:${PW}@db']", true),
+            ("environment: [PW]", true),
+            ("command: serve --password=${PW}", true),
+            ("ports: ['${PW}:80']", true),
+            ("deploy: {replicas: '${PW}'}", true),
+            ("environment: {PASSWORD: '${PW:-}'}", false),
+            (
+                "environment: {OTHER: '${NEVER_SET}', PASSWORD: '${PW:-x}'}",
+                false,
+            ),
+        ] {
+            let services = |loaded: &Loaded| convert(&loaded.model, "st").spec.services;
+            let running = services(&loaded(body, &[("PW", "8080")]))
+                .into_iter()
+                .map(|spec| (spec.name.clone(), spec));
+            let again = loaded(body, &[]);
+            assert_eq!(
+                check(&again, &services(&again), &running.collect()).is_err(),
+                is_refused,
+                "{body}"
+            );
+            assert!(
+                check(&again, &services(&again), &Default::default()).is_ok(),
+                "a first deploy: {body}"
+            );
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Settings that Swarm or Compose deploys, and that the managers would refuse. Each is replaced by the nearest setting that works,
+//! with a warning.
+
+use std::collections::HashSet;
+
+use shoal_proto::service::SLOT_ATTEMPTS_MAX;
+
+use super::ports;
+use crate::compose::finding::{Finding, Findings};
+use crate::compose::model::{ModeName, Model, Service};
+
+pub(super) fn apply(model: &mut Model, findings: &mut Findings) {
+    for (name, service) in &mut model.services {
+        for (key, message) in limits(service) {
+            findings
+                .push(Finding::warning(format!("services.{name}.deploy.{key}"), message).at(service.place));
+        }
+    }
+    ports::drop_unreachable(model, findings);
+    for (name, other) in cycles(model) {
+        let dependency = model
+            .services
+            .get_mut(&name)
+            .and_then(|service| service.depends_on.remove(&other));
+        if let Some(dependency) = dependency {
+            let message =
+                format!("{name} and {other} would wait for each other, so this dependency is ignored");
+            findings.push(
+                Finding::warning(format!("services.{name}.depends_on.{other}"), message).at(dependency.place),
+            );
+        }
+    }
+}
+
+/// Returns the keys below `deploy` that were adjusted, and how.
+fn limits(service: &mut Service) -> Vec<(&'static str, String)> {
+    let deploy = &mut service.deploy;
+    let mut adjusted = Vec::new();
+    for (key, reserved, limit) in [
+        (
+            "resources.reservations.memory",
+            &mut deploy.reservations.memory_bytes,
+            deploy.limits.memory_bytes,
+        ),
+        (
+            "resources.reservations.cpus",
+            &mut deploy.reservations.nano_cpus,
+            deploy.limits.nano_cpus,
+        ),
+    ] {
+        if limit > 0 && *reserved > limit {
+            *reserved = limit;
+            adjusted.push((
+                key,
+                "is above the limit, so only the limit is reserved".to_owned(),
+            ));
+        }
+    }
+    let is_global = deploy
+        .mode
+        .as_ref()
+        .is_some_and(|mode| matches!(mode.value, ModeName::Global | ModeName::GlobalJob));
+    if is_global && std::mem::take(&mut deploy.max_per_node) > 0 {
+        adjusted.push((
+            "placement.max_replicas_per_node",
+            "is ignored: a global service runs once on every node".to_owned(),
+        ));
+    }
+    let attempts_max = SLOT_ATTEMPTS_MAX as u64 - 1;
+    if let Some(restart) = deploy
+        .restart
+        .as_mut()
+        .filter(|restart| restart.window_ms > 0 && restart.max_attempts > attempts_max)
+    {
+        restart.max_attempts = attempts_max;
+        adjusted.push((
+            "restart_policy.max_attempts",
+            format!("counts as {attempts_max}, the most within a window"),
+        ));
+    }
+    adjusted
+}
+
+/// The dependencies that close a cycle, as pairs of a service and the one that it waits for.
+fn cycles(model: &Model) -> Vec<(String, String)> {
+    let dependencies = |name: &str| {
+        model
+            .services
+            .get(name)
+            .into_iter()
+            .flat_map(|service| service.depends_on.keys())
+    };
+    let (mut closing, mut visited, mut on_trail) = (Vec::new(), HashSet::new(), HashSet::new());
+    for start in model.services.keys() {
+        let mut trail = Vec::new();
+        if visited.insert(start) {
+            on_trail.insert(start);
+            trail.push((start, dependencies(start)));
+        }
+        while let Some((name, rest)) = trail.last_mut() {
+            match rest.next() {
+                None => {
+                    on_trail.remove(*name);
+                    trail.pop();
+                }
+                Some(next) if on_trail.contains(next) => closing.push(((*name).clone(), next.clone())),
+                Some(next) if visited.insert(next) => {
+                    on_trail.insert(next);
+                    trail.push((next, dependencies(next)));
+                }
+                Some(_) => {}
+            }
+        }
+    }
+    closing
+}

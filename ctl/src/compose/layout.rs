@@ -1,0 +1,115 @@
+//! Docker's YAML parser ignores indentation inside brackets and quotes that span lines. YAML 1.2 requires it, so a file that
+//! does not parse is tried again with those lines indented.
+
+use std::collections::BTreeMap;
+
+use super::source::MAX_FILE_BYTES;
+
+/// A text with more indentation.
+#[derive(Debug, Default)]
+pub(super) struct Indented {
+    pub(super) text: String,
+    /// The spaces that were added, by line number.
+    pub(super) added: BTreeMap<usize, usize>,
+}
+
+/// Indents the lines inside brackets and quotes. `None` if there are none, or if the text grows too large.
+pub(super) fn indent(text: &str) -> Option<Indented> {
+    let mut out = Indented::default();
+    let mut open = Open::default();
+    // The indentation of the collection that holds the last value. Deeper lines continue a plain or block scalar.
+    let (mut parent, mut in_scalar) = (0, false);
+    for (index, line) in text.split_inclusive('\n').enumerate() {
+        let content = line.trim_start_matches(' ');
+        let depth = line.len() - content.len();
+        if open.is_open() {
+            out.text.extend(std::iter::repeat_n(' ', parent + 1));
+            out.added.insert(index + 1, parent + 1);
+            open.scan(line);
+        } else if !content.trim().is_empty() && !content.starts_with('#') && !(in_scalar && depth > parent) {
+            let (column, value) = value_of(line);
+            parent = column.unwrap_or(parent);
+            in_scalar = !value.is_empty() && !value.starts_with(['[', '{', '"', '\'', '#']);
+            if !in_scalar {
+                open = Open::default();
+                open.scan(value);
+            }
+        }
+        out.text.push_str(line);
+        if out.text.len() > 4 * MAX_FILE_BYTES {
+            return None;
+        }
+    }
+    (!out.added.is_empty()).then_some(out)
+}
+
+/// The column of a line's key or last dash, and the value after it, without anchors and tags.
+fn value_of(line: &str) -> (Option<usize>, &str) {
+    let (mut column, mut rest) = (None, line.trim_start());
+    let column_of = |rest: &str| Some(line.len() - rest.len());
+    while let Some(after) = rest
+        .strip_prefix('-')
+        .filter(|after| after.starts_with(char::is_whitespace))
+    {
+        (column, rest) = (column_of(rest), after.trim_start());
+    }
+    if let Some(after) = after_key(rest) {
+        (column, rest) = (column_of(rest), after.trim_start());
+    }
+    while rest.starts_with(['&', '!']) {
+        rest = rest.trim_start_matches(|c: char| !c.is_whitespace()).trim_start();
+    }
+    (column, rest)
+}
+
+fn after_key(text: &str) -> Option<&str> {
+    match text.chars().next()? {
+        '[' | '{' => None,
+        quote @ ('"' | '\'') => text[1..].split_once(quote)?.1.trim_start().strip_prefix(':'),
+        _ => {
+            let code = text.find(" #").unwrap_or(text.len());
+            let mut after_colons = text[..code].match_indices(':').map(|(at, _)| &text[at + 1..]);
+            after_colons.find(|after| after.starts_with(char::is_whitespace))
+        }
+    }
+}
+
+/// The brackets and the quote that are open.
+#[derive(Debug, Default)]
+struct Open {
+    brackets: usize,
+    quote: Option<char>,
+    /// Inside a plain scalar, a quote is an ordinary character.
+    in_plain: bool,
+}
+
+impl Open {
+    const fn is_open(&self) -> bool {
+        self.brackets > 0 || self.quote.is_some()
+    }
+
+    fn scan(&mut self, line: &str) {
+        let (mut characters, mut previous) = (line.chars().peekable(), ' ');
+        while let Some(character) = characters.next() {
+            match (self.quote, character) {
+                (Some('"'), '\\') => drop(characters.next()),
+                (Some(quote), _) if character == quote => self.quote = None,
+                (Some(_), _) => {}
+                (None, '#') if previous.is_whitespace() => return,
+                (None, '"' | '\'') if !self.in_plain => self.quote = Some(character),
+                (None, '[' | '{') => (self.brackets, self.in_plain) = (self.brackets + 1, false),
+                (None, ']' | '}') => {
+                    (self.brackets, self.in_plain) = (self.brackets.saturating_sub(1), false)
+                }
+                (None, ',') => self.in_plain = false,
+                (None, ':')
+                    if !self.in_plain || characters.peek().is_none_or(|next| next.is_whitespace()) =>
+                {
+                    self.in_plain = false
+                }
+                (None, _) => self.in_plain |= !character.is_whitespace(),
+            }
+            previous = character;
+        }
+    }
+}

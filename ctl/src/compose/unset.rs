@@ -1,0 +1,70 @@
+//! Where services use variables that are not set and have no default.
+
+use super::interpolate::expand;
+use super::read::Reader;
+use super::tree::{Node, Value};
+
+/// One such use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnsetUse {
+    /// The service's name in the file.
+    pub service: String,
+    /// The key below the service, such as `command`, `deploy.labels` or `environment.PASSWORD`.
+    pub key: String,
+    /// The variable.
+    pub variable: String,
+}
+
+/// All uses in a merged tree.
+pub(super) fn find(tree: &Node, reader: &Reader<'_>) -> Vec<UnsetUse> {
+    let mut uses = Vec::new();
+    let services = tree.as_map().and_then(|root| root.get("services"));
+    for (service, body) in services.into_iter().flat_map(entries) {
+        for (key, value) in entries(body) {
+            let parts: Vec<(String, Option<String>)> = match key {
+                "environment" | "deploy" => entries(value)
+                    .map(|(name, inner)| {
+                        let is_passed_on = key == "environment"
+                            && inner.is_null()
+                            && reader.variable(inner.place, name).is_none();
+                        (
+                            format!("{key}.{name}"),
+                            is_passed_on
+                                .then(|| name.to_owned())
+                                .or_else(|| first_unset(inner, reader)),
+                        )
+                    })
+                    .collect(),
+                _ => vec![(key.to_owned(), first_unset(value, reader))],
+            };
+            uses.extend(parts.into_iter().filter_map(|(key, variable)| {
+                Some(UnsetUse {
+                    service: service.to_owned(),
+                    key,
+                    variable: variable?,
+                })
+            }));
+        }
+    }
+    uses
+}
+
+fn entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
+    node.as_map()
+        .into_iter()
+        .flat_map(|map| &map.entries)
+        .map(|entry| (entry.key.as_str(), &entry.value))
+}
+
+fn first_unset(node: &Node, reader: &Reader<'_>) -> Option<String> {
+    match &node.value {
+        Value::Scalar(scalar) => {
+            let expanded = expand(scalar.template.as_ref()?, &|name| {
+                reader.variable(node.place, name)
+            });
+            expanded.ok()?.unset.into_iter().next()
+        }
+        Value::List(items) => items.iter().find_map(|item| first_unset(item, reader)),
+        Value::Map(_) => entries(node).find_map(|(_, value)| first_unset(value, reader)),
+    }
+}

@@ -1,0 +1,44 @@
+//! Docker evaluates templates on Go structs, so a field that its JSON omits still exists, with its zero value.
+
+use serde_json::{Value, json};
+
+/// Adds Docker's missing fields to every object in `value`, which is the field `name` of its parent.
+pub(super) fn fill(name: &str, value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(|item| fill(name, item)),
+        Value::Object(fields) => {
+            if let Value::Object(zeros) = fields_of(name) {
+                for (field, zero) in zeros {
+                    fields.entry(field).or_insert(zero);
+                }
+            }
+            for (field, inner) in fields {
+                fill(field, inner);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// The fields of the struct under this name that Shoal's JSON may lack. A pointer's zero value is null.
+fn fields_of(name: &str) -> Value {
+    match name {
+        "ContainerSpec" => json!({
+            "Labels": {}, "Command": [], "Args": [], "Hostname": "", "Env": [], "Dir": "", "User": "", "Groups": [],
+            "Privileges": null, "Init": null, "StopSignal": "", "TTY": false, "OpenStdin": false, "ReadOnly": false,
+            "Mounts": [], "StopGracePeriod": null, "Healthcheck": null, "Hosts": [], "DNSConfig": null, "Secrets": [],
+            "Configs": [], "Isolation": "", "Sysctls": {}, "CapabilityAdd": [], "CapabilityDrop": [], "Ulimits": [],
+            "OomScoreAdj": 0, "Privileged": false, "SecurityOpt": [], "Devices": [],
+        }),
+        "Mode" => json!({"Replicated": null, "Global": null, "ReplicatedJob": null, "GlobalJob": null}),
+        "Mounts" => json!({
+            "Consistency": "", "BindOptions": null, "VolumeOptions": null, "TmpfsOptions": null, "ImageOptions": null,
+        }),
+        "Ports" => json!({"Name": ""}),
+        "Reservations" => json!({"GenericResources": []}),
+        "Spec" => json!({"Name": "", "Networks": [], "Data": "", "Driver": null, "Templating": null}),
+        "Config" => json!({"IPRange": "", "AuxAddress": {}}),
+        "IPAM" => json!({"Driver": "default", "Options": {}}),
+        _ => Value::Null,
+    }
+}

@@ -1,0 +1,142 @@
+//! The health of the whole cluster: its quorum, managers, nodes and services.
+
+use std::cmp::Reverse;
+
+use shoal_proto::health::HealthState::{Degraded, Down, Healthy, Paused, Updating};
+use shoal_proto::health::{Health, Problem};
+
+use super::Status;
+
+/// What Raft knows about one voting manager.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ManagerReport {
+    /// Its node's name.
+    pub name: String,
+    /// Why it cannot store log entries. `None` if it can.
+    pub failure: Option<Health>,
+}
+
+/// How many voting managers can store log entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Quorum {
+    /// Managers that are reachable and have disk space.
+    pub working: usize,
+    /// All voting managers.
+    pub voters: usize,
+}
+
+impl Quorum {
+    /// Counts `managers`.
+    #[must_use]
+    pub fn of(managers: &[ManagerReport]) -> Self {
+        Self {
+            working: managers
+                .iter()
+                .filter(|manager| manager.failure.is_none())
+                .count(),
+            voters: managers.len(),
+        }
+    }
+
+    /// How many more managers may fail. `None` without a quorum.
+    #[must_use]
+    pub const fn tolerance(self) -> Option<usize> {
+        self.working.checked_sub(self.voters / 2 + 1)
+    }
+}
+
+/// The health of the cluster, and everything in it that needs attention.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterHealth {
+    /// The cluster is `down` only without a quorum.
+    pub health: Health,
+    /// Most severe first.
+    pub problems: Vec<Problem>,
+}
+
+impl Status<'_> {
+    /// The health of the cluster.
+    #[must_use]
+    pub fn cluster(&self, managers: &[ManagerReport]) -> ClusterHealth {
+        let entry = |kind: &str, name: &str, health| Problem {
+            kind: kind.to_owned(),
+            name: name.to_owned(),
+            health,
+        };
+        let failed = managers
+            .iter()
+            .filter_map(|manager| Some(entry("manager", &manager.name, manager.failure.clone()?)));
+        let mut all: Vec<Problem> = failed.collect();
+        if self.unconfirmed_since.is_none() {
+            all.extend(
+                self.state
+                    .nodes()
+                    .map(|node| entry("node", &node.name(), self.node(node))),
+            );
+            let services = self
+                .state
+                .services()
+                .filter(|service| service.removed_at.is_none());
+            all.extend(
+                services.map(|service| entry("service", &service.name, self.service(service).health.health)),
+            );
+        }
+        all.sort_by_key(|entry| Reverse(entry.health.state));
+        let health = self.summarize(Quorum::of(managers), &all);
+        all.retain(|entry| entry.health.state.is_problem());
+        ClusterHealth {
+            health,
+            problems: all,
+        }
+    }
+
+    /// `all` is sorted with the most severe entry first.
+    fn summarize(&self, quorum: Quorum, all: &[Problem]) -> Health {
+        if quorum.tolerance().is_none() {
+            let Quorum { working, voters } = quorum;
+            let reason = format!(
+                "no quorum: {working} of {voters} managers reachable with disk space, {} needed",
+                voters / 2 + 1
+            );
+            return Down.because(reason, self.unconfirmed_since.unwrap_or(self.now));
+        }
+        if let Some(restore) = self
+            .state
+            .cluster()
+            .and_then(|cluster| cluster.restore)
+            .filter(|restore| restore.paused)
+        {
+            return Paused.because("scheduling is paused after a restore", restore.restored_at);
+        }
+        let problems = all.iter().filter(|entry| entry.health.state.is_problem());
+        let latest = all
+            .iter()
+            .map(|entry| entry.health.since)
+            .max()
+            .unwrap_or_default();
+        self.confirmed(
+            match (
+                all.first(),
+                problems.clone().map(|entry| entry.health.since).min(),
+            ) {
+                (Some(worst), Some(since)) => {
+                    let state = if worst.health.state == Paused {
+                        Paused
+                    } else {
+                        Degraded
+                    };
+                    let count = problems.count();
+                    state.because(
+                        format!("{count} problem{}", if count == 1 { "" } else { "s" }),
+                        since,
+                    )
+                }
+                (Some(first), None) if first.health.state == Updating => Updating.because(
+                    format!("{} {}: {}", first.kind, first.name, first.health.reason),
+                    first.health.since,
+                ),
+                _ => Healthy.because("", latest),
+            },
+        )
+    }
+}

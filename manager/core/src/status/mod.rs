@@ -1,0 +1,130 @@
+//! The one definition of health. Lists, `why`, events and metrics only display what [`Status`] derives from the state.
+//!
+//! ```text
+//! task ──► slot ──► service ──► stack
+//!                          └──► cluster ◄── node, manager
+//! ```
+//!
+//! A task on a node that is down is `unknown` and never counts as running. A slot is available while one of its tasks runs.
+//! An unavailable slot is `updating` if its task is simply starting, and `down` if it has a cause: a lost node, a crash, no
+//! suitable node, or a missed progress deadline. A service with a slot that is down is `degraded`, or `down` if no slot is
+//! available. On a manager that cannot confirm its state with a quorum, everything is `unknown`.
+
+mod cluster;
+mod service;
+mod slot;
+
+use shoal_proto::health::{Health, HealthState};
+use shoal_proto::node::{Node, NodeState};
+use shoal_proto::stack::Stack;
+use shoal_proto::time::Timestamp;
+
+pub use self::cluster::{ClusterHealth, ManagerReport, Quorum};
+pub use self::service::ServiceStatus;
+use crate::stack::live_services;
+use crate::state::State;
+use crate::text;
+
+/// Derives health from one state at one time.
+#[derive(Debug, Clone, Copy)]
+pub struct Status<'a> {
+    state: &'a State,
+    now: Timestamp,
+    unconfirmed_since: Option<Timestamp>,
+}
+
+impl<'a> Status<'a> {
+    /// For a state that is known to be current.
+    #[must_use]
+    pub const fn new(state: &'a State, now: Timestamp) -> Self {
+        Self {
+            state,
+            now,
+            unconfirmed_since: None,
+        }
+    }
+
+    /// Marks the state as possibly missing the changes of the last `age_ms`. Zero means that it is current.
+    #[must_use]
+    pub fn with_age(self, age_ms: u64) -> Self {
+        let since = Timestamp::from_ms(self.now.as_ms().saturating_sub(age_ms));
+        Self {
+            unconfirmed_since: (age_ms > 0).then_some(since),
+            ..self
+        }
+    }
+
+    /// Replaces `health` by `unknown` if the state cannot be confirmed.
+    fn confirmed(&self, health: Health) -> Health {
+        self.unconfirmed_since.map_or(health, |since| {
+            HealthState::Unknown.because("this manager's copy of the state may be out of date", since)
+        })
+    }
+
+    /// The health of a node. Drained and paused nodes are healthy, because an operator asked for that.
+    #[must_use]
+    pub fn node(&self, node: &Node) -> Health {
+        let (status, since) = (&node.status, node.status.since);
+        let network = status
+            .description
+            .as_ref()
+            .and_then(|known| known.network_problems.first());
+        self.confirmed(match (status.state, node.full_disk(), network) {
+            (NodeState::Down | NodeState::EngineDown, ..) => {
+                let reason = status
+                    .reason
+                    .as_ref()
+                    .map(|reason| text::reason(self.state, reason));
+                HealthState::Down.because(reason.unwrap_or_default(), since)
+            }
+            (NodeState::Unknown, ..) if node.plan.keys.agent.is_some() => {
+                HealthState::Unknown.because("its agent has not connected yet", since)
+            }
+            (_, Some(path), _) => HealthState::Degraded.because(
+                format!("the disk of {path} is full, so it gets no new tasks"),
+                since,
+            ),
+            (_, _, Some(problem)) => {
+                HealthState::Degraded.because(format!("its tasks may be unreachable: {problem}"), since)
+            }
+            _ => match node.plan.removing_since {
+                Some(since) => HealthState::Updating.because("it is being removed", since),
+                None => HealthState::Healthy.because("", since),
+            },
+        })
+    }
+
+    /// The health of a stack: that of its worst service, except that it is `down` only if all of them are.
+    #[must_use]
+    pub fn stack(&self, stack: &Stack) -> Health {
+        let services = live_services(self.state, stack.id);
+        let all: Vec<_> = services
+            .iter()
+            .map(|service| (&service.name, self.service(service).health.health))
+            .collect();
+        let all_down = all.iter().all(|(_, health)| health.state == HealthState::Down);
+        self.confirmed(
+            match all
+                .into_iter()
+                .max_by_key(|(_, health)| (health.state, health.since))
+            {
+                None => HealthState::Healthy.because("", stack.meta.updated_at),
+                Some((_, worst)) if worst.state == HealthState::Healthy => {
+                    HealthState::Healthy.because("", worst.since)
+                }
+                Some((name, worst)) => {
+                    let state = if all_down {
+                        worst.state
+                    } else {
+                        worst.state.min(HealthState::Degraded)
+                    };
+                    state.because(format!("service {name} is {worst}"), worst.since)
+                }
+            },
+        )
+    }
+}
+
+#[cfg(test)]
+#[path = "status_test.rs"]
+mod tests;

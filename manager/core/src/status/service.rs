@@ -1,0 +1,173 @@
+//! The task counts and the health of a service.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use shoal_proto::health::HealthState::{Degraded, Down, Healthy, Paused, Unknown, Updating};
+use shoal_proto::health::{Health, ServiceHealth};
+use shoal_proto::job::{JobState, JobStatus};
+use shoal_proto::service::{Mode, Service, SlotKey};
+use shoal_proto::task::{Task, TaskState};
+use shoal_proto::update::{Direction, RolloutState};
+
+use super::Status;
+use crate::orchestrator::evict::{lost_since, runs};
+use crate::orchestrator::job;
+use crate::orchestrator::scope::Scope;
+use crate::orchestrator::slot::tasks_by_slot;
+use crate::text;
+
+/// The task counts and the health of a service.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceStatus {
+    /// Tasks that should run. For a global service, nodes that are down do not count.
+    pub desired: u64,
+    /// Tasks that run on nodes that are up.
+    pub running: u64,
+    /// Tasks that exited 0. For a job, the completed slots of its newest run.
+    pub completed: u64,
+    /// The health, and the slot counts behind it.
+    pub health: ServiceHealth,
+}
+
+impl Status<'_> {
+    /// The task counts and the health of a service.
+    #[must_use]
+    pub fn service(&self, service: &Arc<Service>) -> ServiceStatus {
+        let Some(scope) = Scope::of(self.state, service) else {
+            return ServiceStatus::default();
+        };
+        let tasks = tasks_by_slot(self.state, service.id);
+        let slots: Vec<_> = tasks
+            .chunk_by(|one, next| one.plan.slot == next.plan.slot)
+            .collect();
+        let count = |counts: &dyn Fn(&Task) -> bool| tasks.iter().filter(|task| counts(task)).count() as u64;
+        let count_slots = |counts: &dyn Fn(&Task) -> bool| {
+            slots
+                .iter()
+                .filter(|slot| slot.iter().any(|task| counts(task)))
+                .count() as u64
+        };
+        let is_new = |task: &Task| task.plan.desired.wants_to_run() && scope.is_current(task);
+        let desired = match service.settings.mode {
+            Mode::Replicated { replicas } => replicas,
+            Mode::ReplicatedJob {
+                max_concurrent: 0,
+                total_completions,
+            } => total_completions,
+            Mode::ReplicatedJob { max_concurrent, .. } => max_concurrent,
+            Mode::Global => self.global_slots(&scope, &tasks),
+            Mode::GlobalJob => count_slots(&|task| task.plan.desired.wants_to_run()),
+        };
+        let slot_health: Vec<Health> = slots.iter().filter_map(|slot| self.slot(&scope, slot)).collect();
+        let available = slot_health.iter().filter(|slot| slot.state == Healthy).count() as u64;
+        let health = match &service.job {
+            Some(job) => self.job(job, &slot_health),
+            None => self.combine(&scope, &slot_health, available, desired),
+        };
+        ServiceStatus {
+            desired,
+            running: count(&|task| runs(self.state, task)),
+            completed: if service.settings.mode.is_job() {
+                count_slots(&|task| job::is_record(self.state, task))
+            } else {
+                count(&|task| task.status.state == TaskState::Complete)
+            },
+            health: ServiceHealth {
+                health: self.confirmed(health),
+                available,
+                updated: count_slots(&|task| is_new(task) && runs(self.state, task)),
+                crashing: count_slots(&|task| is_new(task) && self.crash_loop(task).is_some()),
+            },
+        }
+    }
+
+    /// Includes the slots that the leader has yet to fill, so that a new service does not look complete.
+    fn global_slots(&self, scope: &Scope<'_>, tasks: &[&Arc<Task>]) -> u64 {
+        let wanted = tasks
+            .iter()
+            .filter(|task| task.plan.desired.wants_to_run() && lost_since(self.state, task).is_none());
+        let mut slots: BTreeSet<SlotKey> = wanted.map(|task| task.plan.slot).collect();
+        slots.extend(job::nodes_of(scope).map(|node| SlotKey::Node(node.id)));
+        slots.len() as u64
+    }
+
+    fn job(&self, job: &JobStatus, slots: &[Health]) -> Health {
+        match (job.state, slots.iter().find(|slot| slot.state == Down)) {
+            (JobState::Complete, _) => Healthy.because("", job.since),
+            (JobState::Running, None) => Updating.because("the job is running", job.since),
+            (JobState::Running, Some(slot)) => Degraded.because(&slot.reason, slot.since),
+            (JobState::Failed, _) => {
+                let reason = job.reason.as_ref().map(|reason| text::reason(self.state, reason));
+                Down.because(
+                    format!("the job failed: {}", reason.unwrap_or_default()),
+                    job.since,
+                )
+            }
+        }
+    }
+
+    fn combine(&self, scope: &Scope<'_>, slots: &[Health], available: u64, desired: u64) -> Health {
+        let is_short = available < desired || (scope.is_global() && available == 0);
+        // The slot of a global service on a lost node is a problem of that node, unless no other slot is left.
+        let is_broken = |slot: &&Health| {
+            slot.state == Down || (slot.state == Unknown && (!scope.is_global() || desired == 0))
+        };
+        let broken = slots
+            .iter()
+            .filter(is_broken)
+            .min_by_key(|slot| slot.since)
+            .filter(|_| is_short);
+        let update = self.update(scope).filter(|_| desired > 0);
+        match (broken, update) {
+            (Some(slot), _) if available == 0 => Down.because(&slot.reason, slot.since),
+            (_, Some(update)) if update.state == Paused => update,
+            (Some(slot), _) => Degraded.because(
+                format!("{available} of {desired} tasks are available: {}", slot.reason),
+                slot.since,
+            ),
+            (None, Some(update)) => update,
+            (None, None) if available < desired => {
+                let starting = slots.iter().find(|slot| slot.state == Updating).cloned();
+                starting
+                    .unwrap_or_else(|| Updating.because("tasks are starting", scope.service.meta.updated_at))
+            }
+            (None, None) => Healthy.because(
+                "",
+                slots
+                    .iter()
+                    .map(|slot| slot.since)
+                    .max()
+                    .unwrap_or(scope.service.meta.updated_at),
+            ),
+        }
+    }
+
+    /// The health that follows from an unfinished update or rollback.
+    fn update(&self, scope: &Scope<'_>) -> Option<Health> {
+        let rollout = scope.service.rollout.as_ref()?;
+        let kind = match rollout.direction {
+            Direction::Update => "update",
+            Direction::Rollback => "rollback",
+        };
+        let cause = rollout
+            .reason
+            .as_ref()
+            .map(|reason| format!(": {}", text::reason(self.state, reason)));
+        let describe = |verb: &str| {
+            format!(
+                "the {kind} to revision {} {verb}{}",
+                scope.wanted.number,
+                cause.unwrap_or_default()
+            )
+        };
+        match rollout.state {
+            RolloutState::Completed => None,
+            RolloutState::Running => Some(Updating.because(describe("is in progress"), rollout.started_at)),
+            RolloutState::Paused => Some(Paused.because(
+                describe("has stopped"),
+                rollout.ended_at.unwrap_or(rollout.started_at),
+            )),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! The managers as this one sees them: their rows in responses, and their part in the cluster's health.
+
+use std::net::SocketAddr;
+
+use shoal_core::state::State;
+use shoal_core::status::ManagerReport;
+use shoal_proto::health::HealthState;
+use shoal_proto::node::Node;
+use shoal_proto::time::Timestamp;
+use shoal_proto::wire;
+
+use super::Api;
+use super::read::View;
+use crate::raft::Manager;
+
+fn node_of<'s>(state: &'s State, manager: &Manager) -> Option<&'s Node> {
+    state.node(manager.node.parse().ok()?).map(AsRef::as_ref)
+}
+
+/// Voters first, then learners.
+pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
+    let raft = &api.inner.raft;
+    let (members, metrics) = (raft.members(), raft.metrics());
+    // Raft remembers the last leader for as long as no election succeeds.
+    let leader = raft.leadership_now().leader.filter(|_| !raft.is_quorum_lost());
+    let row = |manager: &Manager, voter: bool| {
+        let id = manager.raft_id;
+        let applied = if id == raft.id() {
+            metrics.applied_index
+        } else {
+            metrics.peers.get(&id).and_then(|peer| peer.matched_index)
+        };
+        let (version, level) = raft.release_of(id).unwrap_or_default();
+        let reachable = raft.is_reachable(id);
+        wire::ManagerStatus {
+            version,
+            level,
+            node_id: manager.node.clone(),
+            hostname: node_of(state, manager)
+                .map(|node| node.name().into_owned())
+                .unwrap_or_default(),
+            addr: manager.address.clone(),
+            leader: reachable && leader.as_ref().is_some_and(|leader| leader.raft_id == id),
+            reachable,
+            voter,
+            applied_index: applied.unwrap_or_default(),
+            disk_full: raft.is_disk_full(id),
+        }
+    };
+    let voters = members.voters.iter().map(|manager| row(manager, true));
+    voters
+        .chain(members.learners.iter().map(|manager| row(manager, false)))
+        .collect()
+}
+
+/// The voters, each with the reason why it cannot store log entries.
+pub(super) fn reports(api: &Api, view: &View) -> Vec<ManagerReport> {
+    let raft = &api.inner.raft;
+    let report = |manager: &Manager| {
+        let (id, node) = (manager.raft_id, node_of(&view.state, manager));
+        let failure = if raft.is_reachable(id) {
+            raft.is_disk_full(id).then(|| {
+                HealthState::Down.because("its disk is full, so it accepts no log entries", view.now)
+            })
+        } else {
+            let silent_ms = u64::try_from(raft.silence_of(id).as_millis()).unwrap_or(u64::MAX);
+            let since = Timestamp::from_ms(view.now.as_ms().saturating_sub(silent_ms));
+            Some(HealthState::Down.because(unreachable(manager, node, raft.is_greeted_by(id)), since))
+        };
+        ManagerReport {
+            name: node.map_or_else(|| manager.node.clone(), |node| node.name().into_owned()),
+            failure,
+        }
+    };
+    raft.members().voters.iter().map(report).collect()
+}
+
+fn unreachable(manager: &Manager, node: Option<&Node>, connects_here: bool) -> String {
+    let address = &manager.address;
+    if !connects_here {
+        return format!("it is not reachable at {address}");
+    }
+    let port = address
+        .parse::<SocketAddr>()
+        .map(|known| known.port())
+        .unwrap_or(4600);
+    let moved_to = node
+        .and_then(|node| node.status.addr)
+        .filter(|ip| !address.contains(&ip.to_string()));
+    let new_address = moved_to.map_or_else(|| "ADDRESS".to_owned(), |ip| ip.to_string());
+    format!(
+        "it runs, but is not reachable at {address}. Allow inbound connections to port {port} on its host or, if its address \
+         has changed, run there `mkdir -p /etc/shoal && echo SHOAL_ADVERTISE={new_address} >>/etc/shoal/manager.env && \
+         systemctl restart shoal-manager`"
+    )
+}

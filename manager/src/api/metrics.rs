@@ -1,0 +1,209 @@
+//! The labelled metrics of the cluster, computed from the state at each scrape. They contain names and numbers, and never
+//! a secret, a label of a service or an environment value.
+
+use shoal_core::scheduler::node_view::NodeView;
+use shoal_core::state::State;
+use shoal_core::status::{ManagerReport, Quorum, ServiceStatus, Status};
+use shoal_daemon::exposition::Exposition;
+use shoal_proto::health::HealthState;
+use shoal_proto::resources::Resources;
+use shoal_proto::service::Service;
+use shoal_proto::update::{Direction, RolloutState};
+
+use super::{Api, managers, refs};
+use crate::raft::COMMIT_DURATION;
+
+/// The histogram of the time until a request gets its response headers.
+pub(super) const REQUEST_DURATION: &str = "shoal_api_request_duration_seconds";
+
+type Labels<'a> = [(&'static str, &'a str); 2];
+type Family<T, V> = (&'static str, &'static str, fn(&T) -> V);
+
+pub(super) fn describe_histograms() {
+    metrics::describe_histogram!(REQUEST_DURATION, "Time until an API request is answered.");
+    metrics::describe_histogram!(
+        COMMIT_DURATION,
+        "Time from a proposal until its log entry is applied."
+    );
+}
+
+impl Api {
+    /// The labelled part of `/metrics`.
+    pub async fn metrics(self) -> String {
+        let (view, elections) = (self.local_view(), self.inner.notices.leader_changes());
+        let reports = managers::reports(&self, &view);
+        let page =
+            tokio::task::spawn_blocking(move || render(&view.state, &view.status(), &reports, elections));
+        page.await.unwrap_or_default()
+    }
+}
+
+/// Renders the metrics of a state. `elections` counts the leader changes that this manager has seen.
+#[must_use]
+pub fn render(state: &State, status: &Status<'_>, managers: &[ManagerReport], elections: u64) -> String {
+    let mut page = Exposition::default();
+    let quorum = Quorum::of(managers);
+    page.family(
+        "shoal_quorum",
+        "Whether this manager can reach a quorum of managers with disk space.",
+    )
+    .sample(&[], u8::from(quorum.tolerance().is_some()));
+    page.family(
+        "shoal_leader_changes_total",
+        "Elections since this manager started.",
+    )
+    .sample(&[], elections);
+    page.family(
+        "shoal_manager_up",
+        "Whether a manager is reachable and has disk space.",
+    );
+    for manager in managers {
+        page.sample(&[("node", &manager.name)], u8::from(manager.failure.is_none()));
+    }
+    let last_backup = state
+        .cluster()
+        .and_then(|cluster| cluster.last_backup_at)
+        .unwrap_or_default();
+    page.family(
+        "shoal_last_backup_timestamp_seconds",
+        "Time of the last cluster backup; 0 if there was none.",
+    )
+    .sample(&[], last_backup.as_ms() / 1_000);
+    nodes(&mut page, state, status);
+    services(&mut page, state, status);
+    page.family("shoal_stack_health", "1 for the current health state of a stack.");
+    for stack in state.stacks().filter(|stack| stack.removed_at.is_none()) {
+        health_states(&mut page, &[("stack", &stack.name)], status.stack(stack).state);
+    }
+    page.into_text()
+}
+
+/// One series for each state, so that a series does not vanish when the state changes.
+fn health_states(page: &mut Exposition, labels: &[(&str, &str)], current: HealthState) {
+    for state in HealthState::ALL {
+        page.sample(
+            &[labels, &[("state", state.as_str())]].concat(),
+            u8::from(state == current),
+        );
+    }
+}
+
+fn nodes(page: &mut Exposition, state: &State, status: &Status<'_>) {
+    fn cores(resources: Resources) -> f64 {
+        resources.nano_cpus as f64 / 1e9
+    }
+    const AMOUNTS: [Family<NodeView, f64>; 4] = [
+        ("shoal_node_cpu_cores", "CPU that tasks may reserve.", |view| {
+            cores(view.has())
+        }),
+        (
+            "shoal_node_cpu_reserved_cores",
+            "CPU that tasks have reserved.",
+            |view| cores(view.has()) - cores(view.free(None)),
+        ),
+        (
+            "shoal_node_memory_bytes",
+            "Memory that tasks may reserve.",
+            |view| view.has().memory_bytes as f64,
+        ),
+        (
+            "shoal_node_memory_reserved_bytes",
+            "Memory that tasks have reserved.",
+            |view| {
+                view.has()
+                    .memory_bytes
+                    .saturating_sub(view.free(None).memory_bytes) as f64
+            },
+        ),
+    ];
+    let all: Vec<_> = state
+        .nodes()
+        .map(|node| (node, node.name(), node.id.to_string(), NodeView::of(state, node)))
+        .collect();
+    page.family("shoal_node_health", "1 for the current health state of a node.");
+    for (node, name, id, _) in &all {
+        health_states(page, &[("node", name), ("node_id", id)], status.node(node).state);
+    }
+    for (family, help, amount) in AMOUNTS {
+        page.family(family, help);
+        for (_, name, id, view) in &all {
+            page.sample(&[("node", name), ("node_id", id)], amount(view));
+        }
+    }
+}
+
+struct ServiceSample<'a> {
+    service: &'a Service,
+    stack: String,
+    status: ServiceStatus,
+    restarts: u64,
+}
+
+impl ServiceSample<'_> {
+    fn labels(&self) -> Labels<'_> {
+        [("service", &self.service.name), ("stack", &self.stack)]
+    }
+
+    fn update_state(&self) -> &'static str {
+        match self
+            .service
+            .rollout
+            .as_ref()
+            .map(|rollout| (rollout.state, rollout.direction))
+        {
+            None | Some((RolloutState::Completed, Direction::Update)) => "completed",
+            Some((RolloutState::Completed, Direction::Rollback)) => "rolled_back",
+            Some((RolloutState::Running, Direction::Update)) => "updating",
+            Some((RolloutState::Running, Direction::Rollback)) => "rolling_back",
+            Some((RolloutState::Paused, _)) => "paused",
+        }
+    }
+}
+
+fn services(page: &mut Exposition, state: &State, status: &Status<'_>) {
+    let counts: [Family<ServiceSample<'_>, u64>; 4] = [
+        ("shoal_service_tasks_desired", "Tasks that should run.", |one| {
+            one.status.desired
+        }),
+        (
+            "shoal_service_tasks_running",
+            "Tasks that run on nodes that are up.",
+            |one| one.status.running,
+        ),
+        (
+            "shoal_service_tasks_healthy",
+            "Slots with a healthy task.",
+            |one| one.status.health.available,
+        ),
+        (
+            "shoal_service_restarts_total",
+            "Tasks of the current revision that ended by themselves.",
+            |one| one.restarts,
+        ),
+    ];
+    let live = state.services().filter(|service| service.removed_at.is_none());
+    let all: Vec<ServiceSample<'_>> = live
+        .map(|service| ServiceSample {
+            service,
+            stack: refs::stack_name(state, service.stack),
+            status: status.service(service),
+            restarts: state.slots_of(service.id).map(|slot| slot.attempts_total).sum(),
+        })
+        .collect();
+    for (family, help, count) in counts {
+        page.family(family, help);
+        all.iter().for_each(|one| page.sample(&one.labels(), count(one)));
+    }
+    page.family(
+        "shoal_service_health",
+        "1 for the current health state of a service.",
+    );
+    all.iter()
+        .for_each(|one| health_states(page, &one.labels(), one.status.health.health.state));
+    page.family(
+        "shoal_service_update",
+        "1, with the state of the service's last update as a label.",
+    );
+    all.iter()
+        .for_each(|one| page.sample(&[&one.labels()[..], &[("state", one.update_state())]].concat(), 1));
+}

@@ -1,0 +1,181 @@
+//! Events that are not in the log: elections, a lost quorum, and changes of health. Each manager observes them itself, and
+//! keeps the newest in memory for `shoal events`.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use shoal_proto::health::{HealthState, Problem};
+use shoal_proto::wire;
+
+use super::read::View;
+use super::{Api, managers};
+
+/// Interval between two evaluations of the cluster's health.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Notices that a manager keeps.
+const NOTICES_MAX: usize = 2_000;
+
+/// The newest notices, numbered from zero.
+#[derive(Debug, Default)]
+pub(crate) struct Notices(Mutex<Queue>);
+
+#[derive(Debug, Default)]
+struct Queue {
+    discarded: usize,
+    events: VecDeque<wire::WatchEvent>,
+    leader_changes: u64,
+}
+
+impl Notices {
+    fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn push(&self, view: &View, (kind, name): (&str, &str), event: &str, message: String) {
+        let notice = wire::Notice {
+            kind: kind.to_owned(),
+            name: name.to_owned(),
+            event: event.to_owned(),
+            message,
+        };
+        let mut queue = self.lock();
+        queue.events.push_back(wire::WatchEvent {
+            index: view.index(),
+            at_ms: view.now.as_ms(),
+            notice: Some(notice),
+            ..Default::default()
+        });
+        if queue.events.len() > NOTICES_MAX {
+            queue.events.pop_front();
+            queue.discarded += 1;
+        }
+    }
+
+    /// The number of the first notice that was made after the entry at `index` had been followed by another.
+    pub(super) fn first_after(&self, index: u64) -> usize {
+        let queue = self.lock();
+        queue.discarded + queue.events.partition_point(|event| event.index <= index)
+    }
+
+    /// The notices from number `next` on that were made at or before `index`. Advances `next` past them.
+    pub(super) fn take(&self, next: &mut usize, index: u64) -> Vec<wire::WatchEvent> {
+        let queue = self.lock();
+        let first = next.saturating_sub(queue.discarded);
+        let events: Vec<_> = queue
+            .events
+            .iter()
+            .skip(first)
+            .take_while(|event| event.index <= index)
+            .cloned()
+            .collect();
+        *next = queue.discarded + first + events.len();
+        events
+    }
+
+    /// The elections that this manager has seen since it started.
+    pub(super) fn leader_changes(&self) -> u64 {
+        self.lock().leader_changes
+    }
+}
+
+/// What the last evaluation found.
+#[derive(Default)]
+struct Observed {
+    /// The term and the leader's Raft id.
+    leader: Option<(u64, u64)>,
+    quorum_lost: bool,
+    /// By kind and name.
+    problems: BTreeMap<(String, String), HealthState>,
+    /// The state that `problems` were derived from.
+    index: u64,
+}
+
+/// Records notices until the API stops.
+pub(super) async fn observe(api: Api) {
+    let mut leadership = api.inner.raft.leadership();
+    let mut observed = Observed::default();
+    loop {
+        let view = api.local_view();
+        observed.note_leader(&api, &view);
+        // Health changes with the state, and with time only while there is a problem.
+        if view.age_ms == Some(0) && (view.index() != observed.index || !observed.problems.is_empty()) {
+            let reports = managers::reports(&api, &view);
+            let evaluate = move || (view.status().cluster(&reports).problems, view);
+            if let Ok((problems, view)) = tokio::task::spawn_blocking(evaluate).await {
+                observed.note_problems(&api, &view, problems);
+            }
+        }
+        tokio::select! {
+            () = tokio::time::sleep(INTERVAL) => {}
+            Ok(()) = leadership.changed() => {}
+            () = api.inner.stop.cancelled() => return,
+        }
+    }
+}
+
+impl Observed {
+    fn note_leader(&mut self, api: &Api, view: &View) {
+        let (raft, notices) = (&api.inner.raft, &api.inner.notices);
+        let quorum_lost = raft.is_quorum_lost();
+        if quorum_lost && !self.quorum_lost {
+            tracing::warn!("{}", raft.no_quorum());
+            notices.push(
+                view,
+                ("cluster", "quorum"),
+                "no quorum",
+                raft.no_quorum().to_string(),
+            );
+        }
+        self.quorum_lost = quorum_lost;
+        let leadership = raft.leadership_now();
+        let Some(leader) = leadership
+            .leader
+            .filter(|leader| self.leader != Some((leadership.term, leader.raft_id)))
+        else {
+            return;
+        };
+        // The first leader that a manager learns of may have been elected long before.
+        if self.leader.replace((leadership.term, leader.raft_id)).is_some() {
+            let node = leader.node.parse().ok().and_then(|id| view.state.node(id));
+            let name = node.map_or_else(|| leader.address.clone(), |node| node.name().into_owned());
+            notices.push(
+                view,
+                ("cluster", "leader"),
+                "leader",
+                format!("{name} is the leader, in term {}", leadership.term),
+            );
+            notices.lock().leader_changes += 1;
+        }
+    }
+
+    fn note_problems(&mut self, api: &Api, view: &View, problems: Vec<Problem>) {
+        let mut before = std::mem::take(&mut self.problems);
+        self.index = view.index();
+        for Problem { kind, name, health } in problems {
+            let key = (kind, name);
+            if before.remove(&key) != Some(health.state) {
+                if health.state > HealthState::Unknown && api.inner.raft.leadership_now().am_leader() {
+                    tracing::warn!("{} {} is {health}", key.0, key.1);
+                }
+                if key.0 == "service" {
+                    api.inner.notices.push(
+                        view,
+                        (&key.0, &key.1),
+                        health.state.as_str(),
+                        format!("is {health}"),
+                    );
+                }
+            }
+            self.problems.insert(key, health.state);
+        }
+        for (kind, name) in before
+            .into_keys()
+            .filter(|(kind, name)| kind == "service" && view.state.service_named(name).is_some())
+        {
+            api.inner
+                .notices
+                .push(view, (&kind, &name), "recovered", "has recovered".to_owned());
+        }
+    }
+}

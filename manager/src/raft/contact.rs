@@ -1,0 +1,81 @@
+//! Which managers this one is in contact with. A manager is reachable if it responds to this one's requests, because
+//! replication needs that direction.
+
+use std::time::Duration;
+
+use super::handle::{REACHABLE_WITHIN, RaftHandle};
+
+/// Without contact for this long, the quorum is lost rather than in an election.
+const QUORUM_LOST_AFTER: Duration = Duration::from_secs(4);
+/// Extra time for a manager that has never responded, because managers often start together.
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
+
+impl RaftHandle {
+    /// The time since a manager last responded, or since this one started.
+    pub(crate) fn silence_of(&self, raft_id: u64) -> Duration {
+        let links = &self.inner.links;
+        match links.last_heard(raft_id) {
+            _ if raft_id == self.inner.me => Duration::ZERO,
+            Some(heard) => heard.at.elapsed(),
+            None => links.started.elapsed(),
+        }
+    }
+
+    /// Whether a manager has recently connected to this one.
+    pub(crate) fn is_greeted_by(&self, raft_id: u64) -> bool {
+        self.inner
+            .links
+            .last_greeting(raft_id)
+            .is_some_and(|at| at.elapsed() < QUORUM_LOST_AFTER)
+    }
+
+    /// Whether a manager's disk is full, as it last reported.
+    pub(crate) fn is_disk_full(&self, raft_id: u64) -> bool {
+        if raft_id == self.inner.me {
+            return self.inner.disk.full().is_some();
+        }
+        self.inner
+            .links
+            .last_heard(raft_id)
+            .is_some_and(|heard| heard.disk_full)
+    }
+
+    /// The time since a quorum of voters last responded.
+    fn quorum_silence(&self) -> Duration {
+        let mut silences: Vec<Duration> = self
+            .members()
+            .voters
+            .iter()
+            .map(|voter| self.silence_of(voter.raft_id))
+            .collect();
+        silences.sort_unstable();
+        silences.get(silences.len() / 2).copied().unwrap_or_default()
+    }
+
+    /// Whether too few managers have responded for so long that no election can be expected.
+    pub(crate) fn is_quorum_lost(&self) -> bool {
+        self.quorum_silence() > QUORUM_LOST_AFTER && self.inner.links.started.elapsed() > STARTUP_GRACE
+    }
+
+    /// For how long this manager may have missed log entries although it still knows a leader. Zero while it is in contact.
+    pub(crate) fn isolation(&self) -> Duration {
+        let links = &self.inner.links;
+        let leader = self
+            .leadership_now()
+            .leader
+            .filter(|leader| leader.raft_id != self.inner.me);
+        let unheard = leader.filter(|leader| !self.is_greeted_by(leader.raft_id));
+        let from_leader = unheard.map(|leader| {
+            links
+                .last_greeting(leader.raft_id)
+                .unwrap_or(links.started)
+                .elapsed()
+        });
+        let longest = self.quorum_silence().max(from_leader.unwrap_or_default());
+        if longest < REACHABLE_WITHIN {
+            Duration::ZERO
+        } else {
+            longest
+        }
+    }
+}

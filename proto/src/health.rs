@@ -1,0 +1,114 @@
+//! The health of a task, service, stack, node or cluster. `shoal_core::status` derives it, and it is never stored.
+
+use std::fmt;
+
+use crate::time::Timestamp;
+
+/// How well an object works, from best to worst.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HealthState {
+    /// It is as requested.
+    Healthy,
+    /// It is changing as requested.
+    Updating,
+    /// A change waits for an operator.
+    Paused,
+    /// Its state cannot be confirmed.
+    #[default]
+    Unknown,
+    /// It works with less capacity or redundancy than requested.
+    Degraded,
+    /// It does not work.
+    Down,
+}
+
+impl HealthState {
+    /// Every state, from best to worst.
+    pub const ALL: [Self; 6] = [
+        Self::Healthy,
+        Self::Updating,
+        Self::Paused,
+        Self::Unknown,
+        Self::Degraded,
+        Self::Down,
+    ];
+
+    /// The name in tables, JSON and metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Updating => "updating",
+            Self::Paused => "paused",
+            Self::Unknown => "unknown",
+            Self::Degraded => "degraded",
+            Self::Down => "down",
+        }
+    }
+
+    /// Whether an operator should investigate.
+    #[must_use]
+    pub fn is_problem(self) -> bool {
+        self > Self::Updating
+    }
+
+    /// This state with its reason and the time at which it began.
+    #[must_use]
+    pub fn because(self, reason: impl Into<String>, since: Timestamp) -> Health {
+        Health {
+            state: self,
+            reason: reason.into(),
+            since,
+        }
+    }
+}
+
+impl fmt::Display for HealthState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+/// A health state with its explanation. The default is `unknown`, which also stands for a manager that reports no health.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Health {
+    /// The state.
+    pub state: HealthState,
+    /// The cause. Empty if there is nothing to explain.
+    pub reason: String,
+    /// When the state began.
+    pub since: Timestamp,
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.reason.as_str() {
+            "" => write!(f, "{}", self.state),
+            reason => write!(f, "{}: {reason}", self.state),
+        }
+    }
+}
+
+/// The health of a service, and the slot counts behind it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ServiceHealth {
+    /// The health of the whole service.
+    pub health: Health,
+    /// Slots with a healthy task on a node that is up, or whose task completed as intended.
+    pub available: u64,
+    /// Slots that run the wanted revision.
+    pub updated: u64,
+    /// Slots of the wanted revision that are in a crash loop.
+    pub crashing: u64,
+}
+
+/// An object that needs attention.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Problem {
+    /// `cluster`, `manager`, `node` or `service`.
+    pub kind: String,
+    /// The object's name.
+    pub name: String,
+    /// What is wrong.
+    pub health: Health,
+}

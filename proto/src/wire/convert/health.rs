@@ -1,0 +1,68 @@
+//! Health in responses. A state that this build does not know reads as `unknown`.
+
+use crate::health::{Health, HealthState, Problem, ServiceHealth};
+use crate::time::Timestamp;
+use crate::wire;
+
+impl From<Health> for wire::Health {
+    fn from(health: Health) -> Self {
+        Self {
+            state: health.state.to_string(),
+            reason: health.reason,
+            since_ms: health.since.as_ms(),
+        }
+    }
+}
+
+impl From<wire::Health> for Health {
+    fn from(health: wire::Health) -> Self {
+        let state = HealthState::ALL
+            .into_iter()
+            .find(|state| state.as_str() == health.state);
+        state
+            .unwrap_or_default()
+            .because(health.reason, Timestamp::from_ms(health.since_ms))
+    }
+}
+
+impl From<ServiceHealth> for wire::ServiceHealth {
+    fn from(status: ServiceHealth) -> Self {
+        Self {
+            health: Some(status.health.into()),
+            available_slots: status.available,
+            updated_slots: status.updated,
+            crashing_slots: status.crashing,
+        }
+    }
+}
+
+impl From<wire::ServiceHealth> for ServiceHealth {
+    fn from(status: wire::ServiceHealth) -> Self {
+        Self {
+            health: status.health.unwrap_or_default().into(),
+            available: status.available_slots,
+            updated: status.updated_slots,
+            crashing: status.crashing_slots,
+        }
+    }
+}
+
+impl From<Problem> for wire::Problem {
+    fn from(problem: Problem) -> Self {
+        Self {
+            kind: problem.kind,
+            name: problem.name,
+            health: Some(problem.health.into()),
+        }
+    }
+}
+
+impl From<wire::Problem> for Problem {
+    fn from(problem: wire::Problem) -> Self {
+        Self {
+            kind: problem.kind,
+            name: problem.name,
+            health: problem.health.unwrap_or_default().into(),
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! Deploys that must do exactly what their files say, or refuse.
+
+use std::time::Duration;
+
+use shoal_tests::bed::{Output, Result};
+use shoal_tests::cluster::Cluster;
+
+const SOON: Duration = Duration::from_secs(180);
+
+shoal_tests::scenarios!(
+    files,
+    cluster,
+    [
+        an_unset_variable_does_not_blank_a_running_password,
+        a_renamed_service_waits_for_the_old_writer_of_its_volume,
+        changed_volume_options_are_refused,
+        a_port_moves_from_host_mode_to_ingress,
+        one_of_three_concurrent_first_deploys_wins,
+        a_pruned_network_is_prepared_again,
+        dependents_stop_first,
+        an_archive_without_data_replaces_nothing,
+        a_directory_is_shipped_and_its_change_rolls_the_service,
+        templates_and_hostnames_work_on_every_node,
+        foreign_text_stays_text,
+    ]
+);
+
+fn cluster() -> Result<Cluster> {
+    Cluster::new(2, 1)
+}
+
+/// Writes a stack's file into a directory of its name. No service is watched after its start.
+pub(crate) fn write(cluster: &Cluster, stack: &str, file: &str) -> Result<()> {
+    let file = file
+        .replace("QUICK", "update_config: {monitor: 0s}")
+        .replace("ON_H2", "placement: {constraints: [node.hostname == h2]}");
+    cluster
+        .bed
+        .host(1)
+        .put(&format!("/root/{stack}/compose.yaml"), file)
+}
+
+/// Runs a shell line in a stack's directory. `deploy` there deploys the stack.
+pub(crate) fn run(cluster: &Cluster, stack: &str, line: &str) -> Result<Output> {
+    let script = format!(
+        "cd /root/{stack}; deploy() {{ shoal stack deploy --resolve-image never \"$@\" {stack}; }}; {line}"
+    );
+    cluster.bed.host(1).exec_within(SOON, &script)
+}
+
+/// Asserts a command's exit code and that it printed all of `parts`.
+#[track_caller]
+pub(crate) fn assert_ends(output: &Output, code: i32, parts: &[&str]) {
+    let text = output.text();
+    assert!(
+        output.code == Some(code) && parts.iter().all(|part| text.contains(part)),
+        "wanted {code} and {parts:?}, got {:?}:\n{text}",
+        output.code
+    );
+}
+
+fn an_unset_variable_does_not_blank_a_running_password(cluster: &Cluster) -> Result<()> {
+    write(
+        cluster,
+        "unset",
+        "services: {db: {image: 'shoal/idle:1', environment: ['PASSWORD=${PW}'], deploy: {replicas: 0}}}",
+    )?;
+    run(cluster, "unset", "echo PW=hunter2 >.env; deploy && rm .env")?.ok()?;
+    assert_ends(
+        &run(cluster, "unset", "deploy")?,
+        1,
+        &["PW (for environment.PASSWORD of service db)", "--allow-unset"],
+    );
+    assert!(
+        cluster
+            .ok("service inspect unset_db")?
+            .contains("PASSWORD=hunter2")
+    );
+    run(cluster, "unset", "deploy --allow-unset")?.ok().map(drop)
+}
+
+fn a_renamed_service_waits_for_the_old_writer_of_its_volume(cluster: &Cluster) -> Result<()> {
+    let file = |name: &str| {
+        format!("
+services:
+  {name}:
+    image: shoal/idle:1
+    command: [sh, -c, \"trap 'sleep 5; echo closed >>/data/log; exit' TERM; echo opened >>/data/log; sleep 9999 & wait\"]
+    volumes: ['data:/data']
+    deploy: {{QUICK, ON_H2}}
+volumes: {{data: {{}}}}")
+    };
+    for name in ["db", "postgres"] {
+        write(cluster, "rename", &file(name))?;
+        run(cluster, "rename", "deploy --prune")?.ok()?;
+    }
+    assert_eq!(
+        cluster.ok("exec rename_postgres cat /data/log")?,
+        "opened\nclosed\nopened"
+    );
+    Ok(())
+}
+
+fn changed_volume_options_are_refused(cluster: &Cluster) -> Result<()> {
+    cluster.bed.host(2).sh("mkdir /var/lib/one /var/lib/two")?;
+    write(
+        cluster,
+        "options",
+        "
+services: {app: {image: 'shoal/idle:1', volumes: ['data:/data'], deploy: {QUICK, ON_H2}}}
+volumes: {data: {driver_opts: {type: none, o: bind, device: '/var/lib/${DIR}'}}}",
+    )?;
+    run(cluster, "options", "export DIR=one; deploy")?.ok()?;
+    assert_ends(
+        &run(cluster, "options", "export DIR=two; deploy")?,
+        1,
+        &["options_data", "shoal volume rm"],
+    );
+    Ok(())
+}
+
+fn a_port_moves_from_host_mode_to_ingress(cluster: &Cluster) -> Result<()> {
+    write(
+        cluster,
+        "port",
+        "
+services:
+  web:
+    image: shoal/web:1
+    healthcheck: {disable: true}
+    ports: [{target: 8000, published: 8505, mode: '${MODE}'}]
+    deploy: {QUICK, ON_H2}",
+    )?;
+    run(
+        cluster,
+        "port",
+        "export MODE=host; deploy && export MODE=ingress && deploy",
+    )?
+    .ok()?;
+    cluster.wait_answer(1, 8505, SOON).map(drop)
+}
+
+fn one_of_three_concurrent_first_deploys_wins(cluster: &Cluster) -> Result<()> {
+    write(
+        cluster,
+        "race",
+        "services: {app: {image: 'shoal/idle:1', environment: ['WHO=${WHO}'], deploy: {QUICK}}}",
+    )?;
+    let line = "for who in a b c; do (export WHO=$who; deploy >$who.log 2>&1; echo $?) & done; wait";
+    let codes = run(cluster, "race", line)?.ok()?;
+    let logs = cluster.bed.host(1).sh("cat /root/race/*.log")?;
+    assert!(
+        codes.contains('0') && codes.lines().all(|code| ["0", "7"].contains(&code)),
+        "{codes}\n{logs}"
+    );
+    cluster.wait_running("race_app", 1, SOON).map(drop)
+}
+
+fn a_pruned_network_is_prepared_again(cluster: &Cluster) -> Result<()> {
+    write(cluster, "cron", "
+services: {job: {image: 'shoal/idle:1', command: [sleep, '2'], deploy: {QUICK, ON_H2, restart_policy: {delay: 10s}}}}")?;
+    run(cluster, "cron", "deploy --detach")?.ok()?;
+    let states = "shoal service ps --format '{{.CurrentState}} {{.Error}}' cron_job";
+    let manager = cluster.bed.host(1);
+    manager.wait_sh("the restart delay", SOON, &format!("{states} | grep ^ready"))?;
+    cluster.bed.host(2).sh("docker system prune --force")?;
+    manager.wait_sh(
+        "a second run",
+        SOON,
+        &format!("test $({states} | grep -c '^complete') -ge 2"),
+    )?;
+    let all = manager.sh(states)?;
+    assert!(!all.contains("failed") && !all.contains("rejected"), "{all}");
+    cluster.ok("stack rm cron").map(drop)
+}
+
+fn dependents_stop_first(cluster: &Cluster) -> Result<()> {
+    write(cluster, "order", "
+services:
+  app:
+    image: shoal/idle:1
+    depends_on: [db]
+    command: [sh, -c, \"trap 'sleep 3; timeout 5 wget -qO- db:8000 >/out/last 2>&1; exit' TERM; sleep 9999 & wait\"]
+    volumes: ['out:/out']
+    deploy: {QUICK, ON_H2}
+  db: {image: 'shoal/web:1', healthcheck: {disable: true}, deploy: {QUICK}}
+volumes: {out: {}}")?;
+    run(cluster, "order", "deploy && shoal stack rm order")?.ok()?;
+    let last = cluster
+        .bed
+        .host(2)
+        .sh("cat /var/lib/docker/volumes/order_out/_data/last")?;
+    assert!(last.contains("version 1"), "{last}");
+    Ok(())
+}
+
+fn an_archive_without_data_replaces_nothing(cluster: &Cluster) -> Result<()> {
+    let manager = cluster.bed.host(1);
+    manager.sh("docker volume create kept && echo precious >/var/lib/docker/volumes/kept/_data/file")?;
+    manager.put("/root/other.tar.gz", archive_of_another_directory(cluster)?)?;
+    let refused = manager.refused("shoal volume restore --node h1 --replace kept /root/other.tar.gz")?;
+    assert!(refused.contains("data/"), "{refused}");
+    assert_eq!(
+        manager.sh("cat /var/lib/docker/volumes/kept/_data/file")?,
+        "precious"
+    );
+    Ok(())
+}
+
+/// A tar archive with a valid checksum and no `data/` directory.
+fn archive_of_another_directory(cluster: &Cluster) -> Result<Vec<u8>> {
+    let hex = cluster
+        .bed
+        .host(1)
+        .sh("tar -C /etc -cz hostname | od -An -v -tx1")?;
+    let archive: Vec<u8> = hex
+        .split_whitespace()
+        .map(|byte| u8::from_str_radix(byte, 16).expect("od prints bytes"))
+        .collect();
+    let mut sum = shoal_proto::backup::Sum::default();
+    sum.add(&archive);
+    Ok([archive.as_slice(), &sum.end()].concat())
+}
+
+fn a_directory_is_shipped_and_its_change_rolls_the_service(cluster: &Cluster) -> Result<()> {
+    write(
+        cluster,
+        "dir",
+        "services: {app: {image: 'shoal/idle:1', volumes: ['./conf:/www:ro'], deploy: {QUICK, ON_H2}}}",
+    )?;
+    let list =
+        "exec dir_app sh -c 'cd /www; find . -type f | sort | xargs grep .; ./run; ! touch new 2>/dev/null'";
+    let files = "mkdir -p conf/sub; echo 1 >conf/sub/a; echo key >conf/key; chmod 600 conf/key; printf '#!/bin/true' >conf/run; chmod +x conf/run";
+    run(cluster, "dir", &format!("umask 022; {files}; deploy"))?.ok()?;
+    assert_eq!(cluster.ok(list)?, "./key:key\n./run:#!/bin/true\n./sub/a:1");
+    assert!(cluster.ok("secret ls")?.contains("_key"));
+    let first = cluster.running("dir_app");
+    run(cluster, "dir", "deploy")?.ok()?;
+    assert_eq!(cluster.running("dir_app"), first);
+    run(cluster, "dir", "echo 2 >conf/sub/a; rm conf/key; deploy")?.ok()?;
+    assert_eq!(cluster.ok(list)?, "./run:#!/bin/true\n./sub/a:2");
+    Ok(())
+}
+
+fn templates_and_hostnames_work_on_every_node(cluster: &Cluster) -> Result<()> {
+    write(
+        cluster,
+        "names",
+        "
+services:
+  mq:
+    image: shoal/idle:1
+    hostname: 'mq-{{.Task.Slot}}'
+    volumes: ['data:/data']
+    healthcheck: {test: [CMD-SHELL, 'test $$1 = db', -d, db], interval: 3s}
+    deploy: {QUICK, replicas: 2, placement: {max_replicas_per_node: 1}}
+volumes: {data: {name: 'data_{{.Task.Slot}}'}}
+networks: {default: {internal: true}}",
+    )?;
+    run(cluster, "names", "deploy")?.ok()?;
+    let volumes = cluster.ok("volume ls --quiet")?;
+    assert!(
+        volumes.contains("data_1") && volumes.contains("data_2"),
+        "{volumes}"
+    );
+    for (from, to) in [(1, 2), (2, 1)] {
+        cluster.bed.host(1).wait_sh(
+            "the name",
+            SOON,
+            &format!("shoal exec names_mq.{from} nslookup -type=a mq-{to}"),
+        )?;
+    }
+    assert_ends(
+        &cluster.shoal("exec names_mq.1 nslookup -type=a nowhere.example")?,
+        1,
+        &["NXDOMAIN"],
+    );
+    cluster.ok("stack rm names").map(drop)
+}
+
+fn foreign_text_stays_text(cluster: &Cluster) -> Result<()> {
+    write(
+        cluster,
+        "text",
+        r#"
+services:
+  long:
+    image: shoal/idle:1
+    tty: true
+    command: [sh, -c, "head -c 40000 /dev/zero | tr '\\0' x; echo; exec idle"]
+    deploy: {QUICK}
+  forger:
+    image: shoal/idle:1
+    healthcheck: {test: 'printf "\033[2J\nFORGED"; exit 1', interval: 1s, retries: 1}
+    deploy: {QUICK, restart_policy: {condition: none}}"#,
+    )?;
+    let line = "export CLICOLOR_FORCE=1; deploy; shoal service ps --no-trunc text_forger; shoal why text_forger; \
+                shoal events --since 1h --until 0s -f service=text_forger";
+    let output = run(cluster, "text", line)?.text();
+    assert!(
+        output.contains("FORGED") && !output.contains("\u{1b}[2J") && !output.contains("\nFORGED"),
+        "{output}"
+    );
+    assert_eq!(
+        cluster.ok("service logs --raw text_long")?.trim_end(),
+        "x".repeat(40_000)
+    );
+    assert_eq!(
+        cluster.ok(
+            "service inspect -f '{{range .Spec.TaskTemplate.ContainerSpec.Env}}{{.}}{{end}}.' text_long"
+        )?,
+        "."
+    );
+    assert_eq!(
+        cluster.ok("node inspect -f '{{.ManagerStatus.Leader}}' h1")?,
+        "true"
+    );
+    assert!(
+        cluster
+            .ok("service inspect --pretty text_long")?
+            .contains("  Name: text_long")
+    );
+    Ok(())
+}

@@ -1,0 +1,84 @@
+//! The monitoring example with Debian's Prometheus and node-exporter.
+
+use std::path::Path;
+use std::time::Duration;
+
+use shoal_tests::bed::{Result, roots};
+use shoal_tests::cluster::Cluster;
+use shoal_tests::guide;
+
+const SOON: Duration = Duration::from_secs(240);
+
+/// The metrics of 0.1.0 keep their names, although `promtool` objects to some.
+const RELEASED: &str = "shoal_connections_turned_away|shoal_agent_dns_|shoal_certificate_seconds_left";
+
+#[test]
+fn the_service_down_alert_fires_and_resolves() -> Result<()> {
+    let apps = roots::build("apps")?.join("apps");
+    let cluster = Cluster::new(2, 1)?;
+    let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));
+    let import = |program: &str, image: &str| {
+        format!(
+            "docker import -c 'ENTRYPOINT [\"{program}\"]' {}/prometheus.tar {image}",
+            apps.display()
+        )
+    };
+    manager
+        .exec_within(SOON, &import("prometheus", "prom/prometheus:v3.5.0"))?
+        .ok()?;
+    cluster.bed.on_all(|host| {
+        host.exec_within(
+            SOON,
+            &import("prometheus-node-exporter", "prom/node-exporter:v1.9.1"),
+        )?
+        .ok()
+        .map(drop)
+    })?;
+    let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/examples/monitoring");
+    for file in [
+        "compose.yaml",
+        "prometheus/prometheus.yml",
+        "prometheus/alerts.yml",
+    ] {
+        manager.put(
+            &format!("/root/monitoring/{file}"),
+            std::fs::read(example.join(file)).expect("the example has it"),
+        )?;
+    }
+    guide::run_section(&cluster.bed, "monitoring.md", "Open the metrics port")?;
+    cluster.ok("service create --name db --no-resolve-image -e PASSWORD=hunter2 --constraint node.hostname==h2 --mount source=db,target=/data shoal/idle:1")?;
+    guide::run_section(&cluster.bed, "monitoring.md", "Deploy Prometheus")?;
+
+    let query = |expression: &str| {
+        format!(
+            "curl -sf http://127.0.0.1:9090/api/v1/query --data-urlencode 'query={expression}' | grep -q metric"
+        )
+    };
+    for expression in [
+        "count(up == 1) == 5",
+        r#"shoal_task_memory_bytes{service="db"} > 0"#,
+        r#"shoal_service_tasks_healthy{service="db"} == 1"#,
+    ] {
+        manager.wait_sh(expression, SOON, &query(expression))?;
+    }
+    for port in [9601, 9602] {
+        let page = format!("curl -sf http://{}:{port}/metrics", manager.address());
+        assert!(!worker.sh(&page)?.contains("hunter2"));
+        let lint = "docker run --rm -i --network none --entrypoint promtool prom/prometheus:v3.5.0 check metrics 2>&1";
+        assert_eq!(
+            manager.sh(&format!("{page} | {lint} | grep -Ev '^({RELEASED})' || true"))?,
+            ""
+        );
+    }
+
+    let firing = query(r#"ALERTS{alertname="ShoalServiceDown", service="db", alertstate="firing"}"#);
+    worker.power_off()?;
+    manager.wait_sh("the alert to fire", SOON, &firing)?;
+    worker.boot()?;
+    manager.wait_sh(
+        "the alert to resolve",
+        SOON,
+        &query(r#"absent(ALERTS{alertname="ShoalServiceDown"})"#),
+    )?;
+    Ok(())
+}

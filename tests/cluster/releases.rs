@@ -1,0 +1,247 @@
+//! What a pipeline sees when it releases: tags that move, releases that crash, and waits that attach later.
+
+use std::time::Duration;
+
+use shoal_tests::bed::Result;
+use shoal_tests::bed::registry::{Access, Registry};
+use shoal_tests::cluster::Cluster;
+
+use crate::deploys::{assert_ends, run, write};
+
+const SOON: Duration = Duration::from_secs(180);
+
+shoal_tests::scenarios!(
+    pipeline,
+    cluster,
+    [
+        a_healthy_cluster_logs_no_warning_and_invents_no_event,
+        a_tag_that_moved_is_deployed,
+        only_pulled_images_are_pruned,
+        a_volume_of_the_image_is_noticed,
+        a_first_deploy_that_keeps_crashing_fails_with_its_log,
+        a_bad_release_is_explained_and_wait_has_its_exit_code,
+        a_paused_update_shows_and_its_rollback_is_attributed,
+    ]
+);
+
+fn cluster() -> Result<Cluster> {
+    Cluster::new(1, 1)
+}
+
+fn a_healthy_cluster_logs_no_warning_and_invents_no_event(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    assert_ends(
+        &cluster.shoal("cluster status --check")?,
+        0,
+        &["Health:    healthy"],
+    );
+    let events = cluster.shoal("events --since 2h --until 0s")?.text();
+    assert!(
+        events.contains("joined") && !events.contains("warning") && !events.contains("rules"),
+        "{events}"
+    );
+    host.sh(&format!(
+        "export HOME=/root/operator; shoal context create c --manager {} --token $(shoal cluster join-token operator -q) && \
+         for i in 1 2 3; do shoal --context c node ls; done",
+        host.address()
+    ))?;
+    host.sh("systemctl stop shoal-agent && systemctl restart shoal-manager && systemctl start shoal-agent")?;
+    cluster.wait_ready(1)?;
+    assert_eq!(
+        host.sh("journalctl --quiet --priority warning --identifier shoal-manager")?,
+        ""
+    );
+    Ok(())
+}
+
+/// Pushes a new content as `app:latest`, and leaves no copy on the host.
+fn push(cluster: &Cluster, registry: &Registry, version: u32) -> Result<String> {
+    let image = format!("{}/app:latest", registry.address());
+    cluster.bed.host(1).sh(&format!(
+        "printf 'FROM shoal/idle:1\\nENV VERSION={version}' | docker build --quiet --tag {image} - && docker push {image} && docker rmi {image}"
+    ))?;
+    Ok(image)
+}
+
+fn a_tag_that_moved_is_deployed(cluster: &Cluster) -> Result<()> {
+    let registry = Registry::start(&cluster.bed, 5000, Access::Open)?;
+    let image = push(cluster, &registry, 1)?;
+    write(
+        cluster,
+        "tag",
+        "services: {app: {image: '${IMAGE}', pull_policy: '${PULL:-}', deploy: {QUICK}}}",
+    )?;
+    let deploy = |prefix: &str| {
+        run(
+            cluster,
+            "tag",
+            &format!("IMAGE={image} {prefix} shoal stack deploy tag"),
+        )
+    };
+    let version = || cluster.ok("exec tag_app sh -c 'echo $VERSION'");
+    deploy("")?.ok()?;
+    push(cluster, &registry, 2)?;
+    deploy("")?.ok()?;
+    assert_eq!(version()?, "2");
+
+    cluster.ok("cluster update --resolve-images changed")?;
+    push(cluster, &registry, 3)?;
+    assert_ends(&deploy("")?, 0, &["has a new digest", "unchanged service"]);
+    cluster.ok(&format!("service update --image {image} tag_app"))?;
+    assert_eq!(version()?, "3");
+    deploy("PULL=always")?.ok()?;
+    push(cluster, &registry, 4)?;
+    deploy("PULL=always")?.ok()?;
+    assert_eq!(version()?, "4");
+    cluster.ok("cluster update --resolve-images always")?;
+
+    assert_ends(
+        &deploy(&format!("IMAGE={image}-typo"))?,
+        1,
+        &["the registry has no image", "nothing has changed"],
+    );
+    drop(registry);
+    assert_ends(
+        &deploy("PULL=always")?,
+        0,
+        &["keeps the digest", "unchanged service"],
+    );
+    cluster.ok("stack rm tag").map(drop)
+}
+
+fn only_pulled_images_are_pruned(cluster: &Cluster) -> Result<()> {
+    let registry = Registry::start(&cluster.bed, 5001, Access::Open)?;
+    let image = push(cluster, &registry, 11)?;
+    cluster.ok(&format!(
+        "service create --name pruned --update-monitor 0s {image}"
+    ))?;
+    let host = cluster.bed.host(1);
+    let pulled = format!("docker images --all --quiet {}/app", registry.address());
+    assert_ne!(host.sh(&pulled)?, "");
+    host.wait_sh(
+        "the agent to learn that a revision names the image",
+        SOON,
+        r#"grep -rqE ":5001/app[^}]*was_kept.:true" /var/lib/shoal/agent"#,
+    )?;
+    cluster.ok("service rm pruned")?;
+    host.wait_sh("the image to go", SOON, &format!("test -z \"$({pulled})\""))?;
+    host.sh("docker image inspect shoal/web:2").map(drop)
+}
+
+fn a_volume_of_the_image_is_noticed(cluster: &Cluster) -> Result<()> {
+    write(
+        cluster,
+        "anon",
+        "services: {db: {image: 'db:1', volumes: ['./files:${TARGET}'], deploy: {QUICK}}}",
+    )?;
+    run(cluster, "anon", "mkdir files; touch files/x; printf 'FROM shoal/idle:1\\nVOLUME /data' | docker build --quiet --tag db:1 -")?.ok()?;
+    assert_ends(
+        &run(cluster, "anon", "export TARGET=/data; deploy")?,
+        2,
+        &["keeps data in /data", "`- files:/data`"],
+    );
+    assert_ends(
+        &run(cluster, "anon", "export TARGET=/conf; deploy")?,
+        0,
+        &["keeps /data in an anonymous volume"],
+    );
+    Ok(())
+}
+
+fn a_first_deploy_that_keeps_crashing_fails_with_its_log(cluster: &Cluster) -> Result<()> {
+    write(
+        cluster,
+        "crash",
+        "services: {w: {image: 'shoal/idle:1', command: [sh, -c, 'echo cannot open app.conf; exit 3'], deploy: {restart_policy: {delay: 1s}}}}",
+    )?;
+    let output = run(cluster, "crash", "deploy --crash-timeout 3s")?;
+    assert_ends(
+        &output,
+        5,
+        &[
+            "crash_w.1 failed on h1",
+            "exit code 3",
+            "crash_w.1 | cannot open app.conf",
+            "keep crashing",
+        ],
+    );
+    assert_ends(
+        &cluster.shoal("cluster status --check")?,
+        8,
+        &["service crash_w", "crashed"],
+    );
+    cluster.ok("stack rm crash").map(drop)
+}
+
+/// `app` crashes unless `$CODE` is 0.
+const RELEASE: &str = "
+services:
+  app:
+    image: shoal/idle:1
+    command: [sh, -c, 'echo release ${CODE}; test ${CODE} = 0 && exec idle; exit ${CODE}']
+    deploy:
+      replicas: 2
+      update_config: {monitor: '${MONITOR}', failure_action: '${ACTION}'}
+      rollback_config: {monitor: 0s}";
+
+fn a_bad_release_is_explained_and_wait_has_its_exit_code(cluster: &Cluster) -> Result<()> {
+    write(cluster, "bad", RELEASE)?;
+    let with = |variables: &str, line: &str| {
+        run(
+            cluster,
+            "bad",
+            &format!("export ACTION=rollback {variables}; {line}"),
+        )
+    };
+    assert_ends(
+        &with("CODE=0 MONITOR=0s", "deploy --detach && shoal stack wait bad")?,
+        0,
+        &["converged"],
+    );
+    let output = with("CODE=7 MONITOR=60s", "deploy")?;
+    assert_ends(
+        &output,
+        3,
+        &[
+            "failed on h1",
+            "exit code 7",
+            " | release 7",
+            "next: `shoal why bad_app`",
+        ],
+    );
+    let text = output.text();
+    assert!(
+        !text.contains("converged") && !text.contains("release 0"),
+        "{text}"
+    );
+    assert!(
+        text.lines()
+            .filter(|line| line.contains(" | "))
+            .all(|line| line.as_bytes()[2] == b':'),
+        "{text}"
+    );
+    assert_ends(&cluster.shoal("stack wait bad")?, 3, &["went back to revision 1"]);
+    cluster.ok("service update --detach --update-monitor 60s --args false bad_app")?;
+    assert_ends(&cluster.shoal("service wait bad_app")?, 3, &["was rolled back"]);
+    cluster.ok("stack rm bad").map(drop)
+}
+
+fn a_paused_update_shows_and_its_rollback_is_attributed(cluster: &Cluster) -> Result<()> {
+    write(cluster, "held", RELEASE)?;
+    run(cluster, "held", "export ACTION=pause CODE=0 MONITOR=0s; deploy")?.ok()?;
+    let output = run(cluster, "held", "export ACTION=pause CODE=7 MONITOR=60s; deploy")?;
+    assert_ends(&output, 5, &["`shoal service rollback held_app`"]);
+    assert_ends(&cluster.shoal("service ls -f name=held_app")?, 0, &["paused at"]);
+    assert_ends(
+        &cluster.shoal("cluster status --check")?,
+        8,
+        &["service held_app", "paused"],
+    );
+    cluster.ok("service rollback held_app")?;
+    cluster.bed.host(1).wait_sh(
+        "the outcome",
+        SOON,
+        "shoal stack history held | grep 'rolled back .*rolled back by'",
+    )?;
+    cluster.ok("stack rm held").map(drop)
+}

@@ -1,0 +1,3 @@
+services:
+  a: {image: nginx, hostname: "{{.Node.Hostnam}}"}
+  b: {image: nginx, healthcheck: {test: [CMD]}}
