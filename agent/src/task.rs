@@ -218,7 +218,13 @@ impl Record {
                 }
             }
             Outcome::Failed(error) => self.failed(&error, now),
-            Outcome::Later(words) => self.later(&words, now),
+            Outcome::Later(words) => {
+                // A start that was put off never ran, so the container may be created again.
+                if self.job == Some(Job::Start) {
+                    self.started = None;
+                }
+                self.later(&words, now);
+            }
             Outcome::Cancelled => {}
         }
         self.job = None;

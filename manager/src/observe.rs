@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::gauge;
+use metrics::{describe_gauge, gauge};
 use shoal_proto::identity::LiveCredentials;
 use shoal_proto::node::NodeState;
 use tokio_util::sync::CancellationToken;
@@ -23,7 +23,8 @@ pub async fn run(
     stop: CancellationToken,
 ) {
     loop {
-        look(&raft, &machine, &live);
+        observe_raft(&raft);
+        observe_state(&machine, &live);
         tokio::select! {
             () = tokio::time::sleep(EVERY) => {}
             () = stop.cancelled() => return,
@@ -35,30 +36,86 @@ pub async fn run(
     clippy::cast_precision_loss,
     reason = "gauges are floating point; 2^53 is enough for all of these"
 )]
-fn look(raft: &RaftHandle, machine: &StateMachine, live: &LiveCredentials) {
+fn set(name: &'static str, help: &'static str, value: u64) {
+    describe_gauge!(name, help);
+    gauge!(name).set(value as f64);
+}
+
+fn observe_raft(raft: &RaftHandle) {
     let numbers = raft.metrics();
-    let set = |name: &'static str, value: u64| gauge!(name).set(value as f64);
-    set("shoal_raft_term", numbers.term);
-    set("shoal_raft_last_index", numbers.last_index.unwrap_or(0));
-    set("shoal_raft_committed_index", numbers.committed_index.unwrap_or(0));
-    set("shoal_raft_applied_index", numbers.applied_index.unwrap_or(0));
-    set("shoal_raft_snapshot_index", numbers.snapshot_index.unwrap_or(0));
-    set("shoal_raft_purged_index", numbers.purged_index.unwrap_or(0));
+    set("shoal_raft_term", "The current Raft term.", numbers.term);
+    for (name, help, index) in [
+        (
+            "shoal_raft_last_index",
+            "The last entry in the log.",
+            numbers.last_index,
+        ),
+        (
+            "shoal_raft_committed_index",
+            "The last committed entry.",
+            numbers.committed_index,
+        ),
+        (
+            "shoal_raft_applied_index",
+            "The last applied entry.",
+            numbers.applied_index,
+        ),
+        (
+            "shoal_raft_snapshot_index",
+            "The last entry in the snapshot.",
+            numbers.snapshot_index,
+        ),
+        (
+            "shoal_raft_purged_index",
+            "The last entry deleted from the log.",
+            numbers.purged_index,
+        ),
+    ] {
+        set(name, help, index.unwrap_or(0));
+    }
     set(
         "shoal_raft_leads",
+        "Whether this manager leads.",
         u64::from(raft.leadership().borrow().may_decide()),
     );
-    set("shoal_raft_voters", raft.members().voters.len() as u64);
-    set("shoal_disk_full", u64::from(raft.disk().borrow().is_some()));
+    set(
+        "shoal_raft_voters",
+        "Managers that vote.",
+        raft.members().voters.len() as u64,
+    );
+    set(
+        "shoal_disk_full",
+        "Whether this manager's disk is full.",
+        u64::from(raft.disk().borrow().is_some()),
+    );
+}
+
+fn observe_state(machine: &StateMachine, live: &LiveCredentials) {
     let state = machine.state();
     let ready = state
         .nodes()
         .filter(|node| node.status.state == NodeState::Ready)
         .count();
-    set("shoal_nodes", state.nodes().count() as u64);
-    set("shoal_nodes_ready", ready as u64);
-    set("shoal_services", state.services().count() as u64);
-    set("shoal_tasks", state.tasks().count() as u64);
+    set(
+        "shoal_nodes",
+        "Nodes of the cluster.",
+        state.nodes().count() as u64,
+    );
+    set("shoal_nodes_ready", "Nodes that are ready.", ready as u64);
+    set(
+        "shoal_services",
+        "Services, including those being removed.",
+        state.services().count() as u64,
+    );
+    set(
+        "shoal_tasks",
+        "Tasks, including ended ones.",
+        state.tasks().count() as u64,
+    );
     let left_ms = live.load().certificate().not_after().ms_since(system_now());
-    set("shoal_certificate_seconds_left", left_ms / 1_000);
+    set(
+        "shoal_certificate_seconds_left",
+        "Seconds until this manager's certificate expires.",
+        left_ms / 1_000,
+    );
 }

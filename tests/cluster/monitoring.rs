@@ -10,7 +10,7 @@ use shoal_tests::guide;
 const SOON: Duration = Duration::from_secs(240);
 
 /// The metrics of 0.1.0 keep their names, although `promtool` objects to some.
-const RELEASED: &str = "shoal_connections_turned_away|shoal_agent_dns_|shoal_certificate_seconds_left";
+const RELEASED: &str = "shoal_connections_turned_away|shoal_agent_";
 
 #[test]
 fn the_service_down_alert_fires_and_resolves() -> Result<()> {

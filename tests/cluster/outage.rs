@@ -101,7 +101,7 @@ fn a_full_disk_takes_a_node_out_of_scheduling(cluster: &Cluster) -> Result<()> {
     let (manager, full) = (cluster.bed.host(1), cluster.bed.host(3));
     let directory = "/var/lib/shoal/agent";
     full.sh(&format!(
-        "systemctl stop shoal-agent && cp -a {directory} /root/agent && mount -t tmpfs -o size=4m tmpfs {directory} && \
+        "systemctl stop shoal-agent && cp -a {directory} /root/agent && mount -t tmpfs -o size=32m tmpfs {directory} && \
          cp -a /root/agent/. {directory} && systemctl start shoal-agent; cat /dev/zero >{directory}/ballast || true"
     ))?;
     manager.wait_sh("the full disk", SOON, "shoal node ls | grep 'h3 .*disk full'")?;
@@ -226,10 +226,13 @@ fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster)
         manager.address(),
         cluster.ok("cluster join-token worker -q")?
     );
-    retired.wait_sh(
-        "the agent to join",
-        SOON,
-        &format!("{join} 2>&1 | grep -v already"),
-    )?;
+    retired.wait_sh("the agent to exit", SOON, "! systemctl is-active shoal-agent")?;
+    assert_eq!(
+        retired.sh("docker network ls --quiet --filter name=shoal; nft list tables | grep shoal || true")?,
+        ""
+    );
+    let refused = retired.refused(&join)?;
+    assert!(refused.contains("systemctl"), "{refused}");
+    retired.sh(&format!("systemctl start shoal-agent && {join}"))?;
     cluster.wait_ready(3)
 }

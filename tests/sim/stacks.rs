@@ -14,6 +14,7 @@ use shoal_core::state::{Applied, Group, Object, ObjectKey, Proposal, State};
 use shoal_proto::id::RevisionId;
 use shoal_proto::network::NetworkSpec;
 use shoal_proto::object::Cause;
+use shoal_proto::reason::Reason;
 use shoal_proto::service::Service;
 use shoal_proto::stack::{OnFailure, OutcomeState, Stack, StackRevision, StackSpec};
 use shoal_proto::task::TaskState;
@@ -163,7 +164,12 @@ fn judge(state: &State, old: &Stack, new: &Stack) -> Result<Met, &'static str> {
         .iter()
         .rfind(|revision| outcome(revision) == OutcomeState::Converged);
     let way_back = good.filter(|_| was.on_failure == OnFailure::Rollback && was.restores.is_none());
+    let failure = is.outcome.as_ref().and_then(|outcome| outcome.failure.as_ref());
+    let by_operator = matches!(failure, Some((_, Reason::Operator(_))));
     match (outcome(was), outcome(is), way_back) {
+        (OutcomeState::Going | OutcomeState::Failed, OutcomeState::Failed, _) if by_operator => {
+            Ok(Met::StackFailed)
+        }
         (OutcomeState::Going, OutcomeState::Converged, _) => Ok(Met::StackConverged),
         (OutcomeState::Failed, OutcomeState::Converged, _) => Ok(Met::StackMended),
         (OutcomeState::Going, OutcomeState::Failed, None) => Ok(Met::StackFailed),

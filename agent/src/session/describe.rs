@@ -57,7 +57,10 @@ pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) 
             .filter(|outage| previous.contains(outage))
             .take(PROBLEMS_MAX);
         now.network_problems = lasting.map(|outage| first_line(outage)).collect();
-        let directories = [Path::new(&info.root_dir), link.folder.path()];
+        let directories = [
+            Path::new(&info.root_dir),
+            &link.folder.path().with_file_name("agent"),
+        ];
         now.full_disk = directories
             .into_iter()
             .find(|path| is_full(path))

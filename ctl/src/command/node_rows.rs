@@ -4,7 +4,7 @@ use serde_json::json;
 use shoal_proto::node::NodeState;
 
 use super::version;
-use crate::client::NodeRow;
+use crate::client::{ManagerRow, NodeRow};
 use crate::exit::Exit;
 use crate::render::inspect;
 use crate::render::output::{Item, ListArgs, print_list};
@@ -54,19 +54,9 @@ fn lends(row: &NodeRow) -> String {
 fn item(row: &NodeRow) -> Item {
     let node = &row.node;
     let star = if row.is_self { " *" } else { "" };
-    let manager = row
-        .manager
-        .as_ref()
-        .map_or("", |m| match (m.leader, m.reachable) {
-            (true, _) => "leader",
-            (false, true) => "reachable",
-            (false, false) => "unreachable",
-        });
-    let engine = node
-        .status
-        .description
-        .as_ref()
-        .map_or("", |d| d.engine_version.as_str());
+    let manager = row.manager.as_ref().map_or("", manager_status);
+    let known = node.status.description.as_ref();
+    let engine = known.map_or("", |known| known.engine_version.as_str());
     let availability = if node.plan.removing_since.is_some() {
         "removing".to_owned()
     } else {
@@ -76,11 +66,7 @@ fn item(row: &NodeRow) -> Item {
         NodeState::Unknown if node.plan.keys.agent.is_none() => "no agent".to_owned(),
         state => state.to_string(),
     };
-    let ready = node
-        .status
-        .description
-        .as_ref()
-        .filter(|_| node.status.state == NodeState::Ready);
+    let ready = known.filter(|_| node.status.state == NodeState::Ready);
     let problems = ready.map_or(&[][..], |known| &known.network_problems);
     let note = match ready {
         Some(known) if known.full_disk.is_some() => " (disk full)",
@@ -93,7 +79,7 @@ fn item(row: &NodeRow) -> Item {
         .map(|address| address.to_string())
         .unwrap_or_default();
     let (cpu, memory) = capacity(row);
-    let total = node.status.description.as_ref().map(|known| known.resources);
+    let total = known.map(|known| known.resources);
     Item {
         id: node.id.to_string(),
         cells: vec![
@@ -132,6 +118,14 @@ fn item(row: &NodeRow) -> Item {
             "FreeMemoryBytes": row.unreserved.map(|free| free.memory_bytes),
             "LastSeenMs": row.silent_ms,
         }),
+    }
+}
+
+const fn manager_status(manager: &ManagerRow) -> &'static str {
+    match (manager.leader, manager.reachable) {
+        (true, _) => "leader",
+        (false, true) => "reachable",
+        (false, false) => "unreachable",
     }
 }
 

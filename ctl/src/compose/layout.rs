@@ -26,7 +26,7 @@ pub(super) fn indent(text: &str) -> Option<Indented> {
             out.text.extend(std::iter::repeat_n(' ', parent + 1));
             out.added.insert(index + 1, parent + 1);
             open.scan(line);
-        } else if !content.trim().is_empty() && !content.starts_with('#') && !(in_scalar && depth > parent) {
+        } else if !(content.trim().is_empty() || content.starts_with('#') || (in_scalar && depth > parent)) {
             let (column, value) = value_of(line);
             parent = column.unwrap_or(parent);
             in_scalar = !value.is_empty() && !value.starts_with(['[', '{', '"', '\'', '#']);

@@ -62,11 +62,18 @@ pub fn follow(state: &State, ids: &mut IdSource, now: Timestamp, stack: &Stack) 
                 note(OutcomeState::Failed, Some((service.unwrap_or_default(), both)))
             }))
         }
-        // Somebody mended it.
-        OutcomeState::Failed if judge(state, newest, now) == Verdict::Converged => {
-            Some(note(OutcomeState::Converged, None))
-        }
-        OutcomeState::Converged | OutcomeState::Failed | OutcomeState::RolledBack => None,
+        OutcomeState::Failed => match judge(state, newest, now) {
+            // Somebody mended it.
+            Verdict::Converged => Some(note(OutcomeState::Converged, None)),
+            // An operator rolled it back after the failure.
+            Verdict::Failed(service, why @ Reason::Operator(_))
+                if outcome.failure.as_ref().is_none_or(|(_, known)| *known != why) =>
+            {
+                Some(note(OutcomeState::Failed, Some((service, why))))
+            }
+            Verdict::Failed(..) | Verdict::Going => None,
+        },
+        OutcomeState::Converged | OutcomeState::RolledBack => None,
     }
 }
 
