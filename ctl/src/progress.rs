@@ -49,6 +49,8 @@ pub struct Failure {
     pub name: String,
     /// The node, the exit code and the reason, as a sentence.
     pub message: String,
+    /// Whether it had a container, and so may have a log.
+    pub has_log: bool,
     /// Whether a later task of the same revision runs or has completed in its slot.
     pub is_overcome: bool,
 }
@@ -220,6 +222,7 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
         task: last.task.id.to_string(),
         name,
         message: escape::line(message.trim_end_matches(": ")),
+        has_log: status.container.is_some(),
         is_overcome: tasks.iter().any(overcomes),
     })
 }

@@ -367,8 +367,15 @@ fn images_that_are_not_there(cluster: &Cluster) -> Result<()> {
     let create = |image: &str| {
         format!("shoal service create --name no --restart-max-attempts 1 --restart-delay 100ms {image}")
     };
+    let missing = format!("{}/nosuch:1", open.address());
+    told(
+        cluster,
+        &create(&missing),
+        1,
+        &["the registry has no image", "manifest unknown"],
+    )?;
     for (image, says) in [
-        (format!("{}/nosuch:1", open.address()), "manifest unknown"),
+        (format!("--no-resolve-image {missing}"), "manifest unknown"),
         (own, "no basic auth credentials"),
         (
             format!("{}:1/nosuch:1", cluster.bed.host(1).address()),

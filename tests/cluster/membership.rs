@@ -328,7 +328,7 @@ fn a_manager_that_is_not_reached_is_named_with_the_reason() -> Result<()> {
 }
 
 #[test]
-fn a_cloned_machine_id_and_a_second_host_of_one_name_are_named() -> Result<()> {
+fn a_clone_joins_after_the_printed_remedy_and_its_hostname_is_named() -> Result<()> {
     let options = Options {
         machine_id: Some("5b".repeat(16)),
         ..Options::default()
@@ -338,20 +338,22 @@ fn a_cloned_machine_id_and_a_second_host_of_one_name_are_named() -> Result<()> {
     let second = cluster.bed.host(2);
     second.sh("hostname h1 && systemctl restart shoal-agent")?;
     second.wait_sh("the agent to wait", SOON, "shoal-agent status | grep -q waiting")?;
+    let refused = second.refused(&join(&cluster, "worker")?)?;
+    assert!(refused.contains("so it is a clone"), "{refused}");
+    second.sh(refused.split('`').nth(1).expect("the refusal names a command"))?;
     let out = second.exec(&join(&cluster, "worker")?)?;
-    assert!(out.success(), "{}", out.text());
-    for words in [
-        "has the same machine-id: one is a clone",
-        "has the hostname h1 too",
-    ] {
-        assert!(out.stderr.contains(words), "{words}: {}", out.text());
-    }
-    // And afterwards, for whoever looks.
+    assert!(
+        out.success() && out.stderr.contains("has the hostname h1 too"),
+        "{}",
+        out.text()
+    );
+    second.sh("systemctl restart shoal-agent")?;
     cluster.wait_ready(2)?;
-    let out = cluster.shoal("cluster status")?;
-    for words in ["have the same machine-id", "both have the hostname h1"] {
-        assert!(out.stderr.contains(words), "{words}: {}", out.text());
-    }
+    let status = cluster.shoal("cluster status")?.stderr;
+    assert!(
+        status.contains("both have the hostname h1") && !status.contains("machine-id"),
+        "{status}"
+    );
     Ok(())
 }
 

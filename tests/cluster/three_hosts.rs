@@ -92,12 +92,9 @@ fn all_hosts_cut_in_the_same_second_come_back_in_any_order() -> Result<()> {
 /// When each node came into the state it is in.
 fn node_states(cluster: &Cluster) -> Result<Vec<String>> {
     let state = |number: usize| {
-        let shown = cluster.ok(&format!("node inspect h{number}"))?;
-        let lines = shown.lines().map(str::trim);
-        let wanted = lines.filter(|line| line.starts_with("\"State\"") || line.starts_with("\"Since\""));
-        let wanted: Vec<_> = wanted.collect();
-        assert_eq!(wanted.len(), 2, "{shown}");
-        Ok(wanted.join(" "))
+        cluster.ok(&format!(
+            "node inspect -f '{{{{.Status.State}}}} {{{{.Status.Since}}}}' h{number}"
+        ))
     };
     (1..=cluster.bed.hosts().len()).map(state).collect()
 }

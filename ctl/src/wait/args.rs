@@ -20,7 +20,7 @@ pub struct WaitArgs {
     /// Show no progress
     #[arg(short, long)]
     pub quiet: bool,
-    /// text; or json: an object a line on standard output for each news, the last with the outcome
+    /// text, or json: one object per line on standard output, the last with the outcome
     #[arg(
         long,
         value_name = "FORMAT",
@@ -72,23 +72,23 @@ impl WaitArgs {
         }
     }
 
-    /// The same for a command that may only say what it would do: then nothing is accepted, and nothing to wait for.
+    /// Ignores `--detach` in a dry run, which has nothing to wait for.
     #[must_use]
     pub const fn only_planned_if(mut self, dry_run: bool) -> Self {
         self.detach = self.detach && !dry_run;
         self
     }
 
-    /// Carries out a command that may wait, and tells a program how it has ended: its last line, whatever came before.
+    /// Runs a command that may wait. With `--format json`, the last line is its outcome, however it ends.
     ///
     /// # Errors
-    /// Those of the command, and an interruption.
+    /// If the command fails or is interrupted.
     pub async fn carry_out(
         self,
         command: impl Future<Output = anyhow::Result<Exit>>,
     ) -> anyhow::Result<Exit> {
         let ended = tokio::select! {
-            // What the command itself says of an interruption goes first.
+            // The command's own message about an interruption takes precedence.
             biased;
             ended = command => ended,
             _ = tokio::signal::ctrl_c() => Err(exit::interrupted()),

@@ -85,10 +85,14 @@ pub(super) async fn finish(cluster: &mut Cluster, waiting: &mut Waiting, end: En
         let failures = owned(waiting.blamed());
         report(cluster, waiting, failures).await;
         if let Some((progress, failure)) = waiting.blamed().next() {
-            let (service, task) = (&progress.service, &failure.task);
-            waiting.display.print(&format!(
-                "next: `shoal why {service}`, or `shoal service logs {task}` for the failed task's whole log"
-            ));
+            let log = format!(
+                ", or `shoal service logs {}` for the failed task's whole log",
+                failure.task
+            );
+            let log = if failure.has_log { log.as_str() } else { "" };
+            waiting
+                .display
+                .print(&format!("next: `shoal why {}`{log}", progress.service));
         }
     }
     let see = waiting

@@ -23,12 +23,12 @@ const LOAD_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// A local image. `None` if the node does not have it.
 pub(super) async fn inspect(engine: &DockerEngine, reference: &str) -> EngineResult<Option<ImageInspect>> {
-    match engine
-        .client()?
-        .inspect_image(reference)
-        .await
-        .map_err(|error| engine.refine(error))
-    {
+    let response = match engine.client()?.inspect_image(reference).await {
+        // The containerd store omits fields that bollard requires if an image shares its layers with a loaded one.
+        Err(bollard::errors::Error::JsonDataError { .. }) => Ok(ImageInspect::default()),
+        response => response.map_err(|error| engine.refine(error)),
+    };
+    match response {
         Ok(image) => Ok(Some(image)),
         Err(EngineError::Missing(_)) => Ok(None),
         Err(error) => Err(error),

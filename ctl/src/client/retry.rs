@@ -11,10 +11,10 @@ use tonic::metadata::MetadataMap;
 use super::{AGE, Cluster, Control, Freshness, client, explain, may_ask_again};
 
 /// How long a call is retried while no manager leads. Longer than any election.
-const PATIENCE: Duration = Duration::from_secs(15);
+const RETRY_FOR: Duration = Duration::from_secs(15);
 /// How long the first call is retried while the managers report that they have lost the quorum. Later calls get the full
-/// [`PATIENCE`], because the command may have begun something.
-const PATIENCE_WITHOUT_QUORUM: Duration = Duration::from_millis(1_500);
+/// [`RETRY_FOR`], because the command may have begun something.
+const RETRY_FOR_WITHOUT_QUORUM: Duration = Duration::from_millis(1_500);
 /// Pause before a retry.
 const PAUSE: Duration = Duration::from_millis(200);
 /// A call that takes longer is reported.
@@ -60,12 +60,12 @@ impl Cluster {
                 Err(status) => status,
             };
             let is_hopeless = !self.has_responded && status.metadata().contains_key(wire::NO_QUORUM_METADATA);
-            let patience = if is_hopeless {
-                PATIENCE_WITHOUT_QUORUM
+            let limit = if is_hopeless {
+                RETRY_FOR_WITHOUT_QUORUM
             } else {
-                PATIENCE
+                RETRY_FOR
             };
-            if !may_ask_again(&status) || began.elapsed() >= patience {
+            if !may_ask_again(&status) || began.elapsed() >= limit {
                 return Err(explain(&status));
             }
             sleep(PAUSE).await;
