@@ -174,28 +174,33 @@ fn watched_ms(row: &ServiceRow, fit: &[&TaskRow]) -> Option<u64> {
     is_watched.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
 }
 
-/// The last task that failed of the revision on trial: the wanted one, or the one that a rollback leads away from.
+/// The last task that failed of the revision on trial: the one that an automatic rollback leads away from, or the wanted one.
 fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<Failure> {
-    let rollback = row
-        .service
-        .rollout
-        .as_ref()
-        .filter(|rollout| rollout.direction == Direction::Rollback);
+    let rollout = row.service.rollout.as_ref();
+    let began = rollout.map(|rollout| rollout.started_at).unwrap_or_default();
+    let wanted = || {
+        last_failed(
+            tasks
+                .iter()
+                .filter(|t| t.up_to_date && t.task.status.since >= began),
+        )
+    };
     // A paused rollback has failed itself.
-    let left = rollback
-        .filter(|rollout| rollout.state != RolloutState::Paused)
-        .map(|rollout| rollout.from);
-    let abandoned = last_failed(tasks.iter().filter(|t| Some(t.task.plan.revision) == left));
-    let is_rolling_back = rollback.is_some_and(|rollout| rollout.state == RolloutState::Running);
-    let wanted = last_failed(tasks.iter().filter(|t| t.up_to_date));
-    let abandoned = abandoned.map(|failure| Failure {
-        is_overcome: !is_rolling_back,
-        ..failure
+    let rollback = rollout.filter(|rollout| {
+        let is_automatic = matches!(rollout.reason, Some(Reason::TooManyFailures { .. }));
+        rollout.direction == Direction::Rollback && is_automatic && rollout.state != RolloutState::Paused
     });
-    if row.status.crashing > 0 && !is_rolling_back {
-        wanted.or(abandoned)
-    } else {
-        abandoned.or(wanted)
+    match rollback {
+        Some(rollback) if rollback.state == RolloutState::Running || row.status.crashing == 0 => {
+            let cause = last_failed(tasks.iter().filter(|t| t.task.plan.revision == rollback.from));
+            cause
+                .map(|failure| Failure {
+                    is_overcome: rollback.state == RolloutState::Completed,
+                    ..failure
+                })
+                .or_else(wanted)
+        }
+        _ => wanted(),
     }
 }
 

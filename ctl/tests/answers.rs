@@ -687,3 +687,28 @@ async fn images_are_printed_with_the_digests_that_their_tags_have() {
         assert_eq!(printed.contains("name: old"), is_whole, "{printed}");
     }
 }
+
+#[tokio::test]
+async fn events_warn_only_if_some_of_the_requested_time_was_discarded() {
+    for (since, warns) in [("1970-01-01T00:00:01Z", true), ("1h", false)] {
+        let first = wire::WatchEvent {
+            what: Some(What::Current(true)),
+            discarded_until_ms: 60_000,
+            ..Default::default()
+        };
+        let asked = AtomicUsize::new(0);
+        let ended = run(
+            &format!("events --since {since} --until 0s"),
+            move |method| match method {
+                "Watch" if asked.fetch_add(1, Ordering::Relaxed) == 0 => Ok(first.encode_to_vec()),
+                _ => Ok(Vec::new()),
+            },
+        )
+        .await;
+        assert_eq!(
+            String::from_utf8_lossy(&ended.stderr).contains("are no longer kept"),
+            warns,
+            "{since}"
+        );
+    }
+}

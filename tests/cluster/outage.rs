@@ -33,6 +33,9 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
     let deploy = |version| format!("VERSION={version} shoal stack deploy --resolve-image never shop 2>&1");
     manager.put("/root/compose.yaml", STACK)?;
     manager.sh(&deploy(1))?;
+    cluster.ok("service create --name notes --no-resolve-image --update-monitor 0s --constraint node.hostname==h2 --mount source=notes,target=/data shoal/idle:1")?;
+    cluster.ok("exec notes sh -c 'echo kept >/data/file'")?;
+    cluster.ok("volume backup --live -o /root/FILE notes")?;
     cluster.bed.host(2).power_off()?;
     manager.wait_sh("h2 to be down", SOON, "shoal node ls | grep 'h2 .*down'")?;
     for replicas in ["shop_db .* 0/1", "shop_each .* 1/1", "shop_web .* 2/2"] {
@@ -65,9 +68,22 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
         1,
         &["volume shop_data", "shoal node rm --force h2"],
     );
-    manager.sh("shoal service update --detach --constraint-rm 'node.hostname == h2' shop_db")?;
-    let remedy = manager.sh("shoal why shop_db | sed -n '/start.* empty/,/^$/p' | grep -o '^ *shoal .*'")?;
-    manager.sh(&format!("set -e\n{remedy}"))?;
+    let follow = |service: &str, remedy: &str| {
+        let commands = manager.sh(&format!(
+            "shoal why {service} | awk '/^  [0-9]/ {{ on = /{remedy}/ }} on && /^ +shoal /'"
+        ))?;
+        // Each command finds the cluster settled after the one before, as when an operator types them.
+        manager.sh(&format!(
+            "set -e; cd /root\n{}",
+            commands.replace('\n', "; sleep 3\n")
+        ))
+    };
+    follow("notes", "from a backup")?;
+    assert_eq!(
+        manager.wait_sh("the restored data", SOON, "shoal exec notes cat /data/file")?,
+        "kept"
+    );
+    follow("shop_db", "with an empty")?;
     cluster.wait_running("shop_db", 1, SOON)?;
     cluster.ok("volume backup --live -o /root/data.tar.gz shop_data")?;
     Ok(())
@@ -81,6 +97,7 @@ shoal_tests::scenarios!(
         a_manager_that_cannot_be_called_is_unreachable,
         a_survivor_says_that_it_has_no_quorum,
         a_stack_is_removed_while_its_node_is_dead,
+        a_manager_at_a_new_address_is_repaired_by_the_printed_command,
         a_node_with_a_volume_is_retired_as_advised_and_joins_again,
     ]
 );
@@ -189,14 +206,34 @@ fn a_stack_is_removed_while_its_node_is_dead(cluster: &Cluster) -> Result<()> {
     cluster.wait_running("gone_each", 0, SOON).map(drop)
 }
 
+fn a_manager_at_a_new_address_is_repaired_by_the_printed_command(cluster: &Cluster) -> Result<()> {
+    let (manager, moved) = (cluster.bed.host(1), cluster.bed.host(2));
+    let (old, gateway) = (moved.address(), cluster.bed.switch_address());
+    moved.sh(&format!("ip addr del {old}/24 dev eth0 && ip addr add 10.99.0.52/24 dev eth0 && ip route replace default via {gateway}"))?;
+    let problem = manager.wait_sh(
+        "the remedy",
+        SOON,
+        "shoal cluster status | grep '^manager h2 .*SHOAL_ADVERTISE=10.99.0.52'",
+    )?;
+    moved.sh(problem.split('`').nth(1).expect("the problem names a command"))?;
+    wait_healthy(cluster)
+}
+
 fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster) -> Result<()> {
     let (manager, retired) = (cluster.bed.host(1), cluster.bed.host(3));
-    cluster.ok("node demote h3")?;
+    // The workstation may talk to a manager that it demotes.
+    let token = cluster.ok("cluster join-token operator --quiet")?;
+    let context = format!(
+        "shoal context create c --manager {} --token {token}",
+        retired.address()
+    );
+    manager.sh(&format!(
+        "export HOME=/root/operator; {context} && shoal --context c node demote h3 h2"
+    ))?;
     let create = "service create --no-resolve-image --update-monitor 0s --constraint node.hostname==h3";
     cluster.ok(&format!(
         "{create} --name db --mount source=db,target=/data shoal/idle:1"
     ))?;
-    cluster.ok("service update --constraint-rm node.hostname==h3 db")?;
     cluster.ok("exec db sh -c 'echo kept >/data/file'")?;
     cluster.ok("service scale db=0")?;
     let refused = manager.refused("shoal node rm h3")?;

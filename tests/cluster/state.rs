@@ -184,6 +184,11 @@ fn on_a_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> {
         "! [ -e /var/lib/shoal/manager/reserve ]",
     )?;
     host.sh("shoal config create while-full /etc/hostname")?;
+    cluster.bed.host(next).wait_sh(
+        "the full disk to count",
+        SOON,
+        "shoal cluster status | grep '0 more may be lost'",
+    )?;
     let stale = host.exec("shoal --stale config ls --format json")?;
     assert!(
         stale.success() && !stale.stdout.contains("while-full"),

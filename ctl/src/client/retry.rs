@@ -54,7 +54,7 @@ impl Cluster {
                     self.has_responded = true;
                     self.hear_of_managers(answer.metadata());
                     self.paused = answer.metadata().contains_key(wire::PAUSED_METADATA);
-                    print_age(answer.metadata());
+                    print_age(answer.metadata(), self.freshness);
                     return Ok(answer.into_inner());
                 }
                 Err(status) => status,
@@ -98,13 +98,13 @@ fn action(request: &str) -> String {
     }
 }
 
-/// Prints the age of the first stale response.
-fn print_age(metadata: &MetadataMap) {
+/// Prints the age of the first stale response. Without `--stale`, an age of zero is not worth a line.
+fn print_age(metadata: &MetadataMap, freshness: Freshness) {
     static PRINTED: Once = Once::new();
     let age_ms = metadata
         .get(AGE)
         .and_then(|age| age.to_str().ok()?.parse::<u64>().ok());
-    if let Some(age_ms) = age_ms {
+    if let Some(age_ms) = age_ms.filter(|age_ms| *age_ms > 0 || freshness == Freshness::Stale) {
         let age_s = age_ms as f64 / 1e3;
         PRINTED.call_once(|| {
             anstream::eprintln!("stale: the manager that answers may have missed the last {age_s:.1} s")

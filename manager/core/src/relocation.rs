@@ -11,15 +11,19 @@
 
 use std::sync::Arc;
 
+use shoal_proto::constraint;
+use shoal_proto::id::NodeId;
 use shoal_proto::node::Node;
 use shoal_proto::service::{Mode, Service, Slot, TaskTemplate};
 use shoal_proto::task::Task;
 use shoal_proto::volume::{Relocation, RelocationState, Volume};
 
 use crate::plan::{Ground, Refused};
+use crate::scheduler::filter;
 use crate::scheduler::filter::{Request, availability};
 use crate::scheduler::volumes::node_bound;
 use crate::state::{Group, State};
+use crate::text;
 
 fn mounts(template: &TaskTemplate, volume: &Volume) -> bool {
     node_bound(template).any(|name| name == volume.name)
@@ -89,6 +93,39 @@ pub fn begin(
     Ok(group)
 }
 
+/// The node to suggest for volumes that leave `from`: an available one on which the fewest constraints of their services fail.
+/// Returns its name for a command line, and the commands that remove those constraints.
+#[must_use]
+pub fn suggest_destination(state: &State, from: NodeId, services: &[&Service]) -> (String, Vec<String>) {
+    let candidates = state
+        .nodes()
+        .filter(|node| node.id != from && filter::availability(node).is_none());
+    let suggestions = candidates.map(|node| {
+        let commands = services
+            .iter()
+            .filter_map(|service| unpin_command(state, service, node));
+        (
+            text::node_for_command(state, node.id),
+            commands.collect::<Vec<_>>(),
+        )
+    });
+    suggestions
+        .min_by_key(|(_, commands)| commands.len())
+        .unwrap_or_else(|| ("NODE".to_owned(), Vec::new()))
+}
+
+/// The command that removes the constraints of a service that fail on `node`. `None` if all of them hold.
+pub(crate) fn unpin_command(state: &State, service: &Service, node: &Node) -> Option<String> {
+    let constraints = &state.revision(service.revision)?.template.placement.constraints;
+    let failing = constraints
+        .iter()
+        .filter(|text| constraint::parse(text).is_ok_and(|parsed| !parsed.holds(node)));
+    let flags: String = failing
+        .map(|constraint| format!(" --constraint-rm {}", text::quoted(constraint)))
+        .collect();
+    (!flags.is_empty()).then(|| format!("shoal service update --detach{flags} {}", service.name))
+}
+
 fn check_service(
     state: &State,
     (service, template): (&Service, &TaskTemplate),
@@ -102,9 +139,12 @@ fn check_service(
         ));
     }
     if let Some(obstacle) = Request::of_anyone(template).suitability(to) {
+        let remedy = unpin_command(state, service, to).map_or_else(
+            || "update the service with --detach".to_owned(),
+            |command| format!("run `{command}`"),
+        );
         return Err(format!(
-            "service {service_name} mounts {volume_name} and cannot run on {} ({obstacle}): update the service with --detach \
-             first, then move the volume",
+            "service {service_name} mounts {volume_name} and cannot run on {} ({obstacle}): {remedy} first, then move the volume",
             to.name()
         ));
     }

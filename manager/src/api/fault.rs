@@ -81,7 +81,8 @@ pub(crate) fn propose(error: &ProposeError) -> Status {
 /// Of a request that is refused at once, because the quorum has been lost for longer than an election takes.
 pub(crate) fn quorum_lost(error: &ProposeError) -> Status {
     let mut status = Status::unavailable(format!(
-        "{error}. Running tasks are not affected. Start the other managers or, if they are lost for good, run \
+        "{error}. Tasks keep running, but those of a dead node are not replaced and still get requests. Start \
+         the other managers or, if they are lost for good, run \
          `shoal-manager recover` on a surviving one. `shoal --stale cluster status` shows the last known state"
     ));
     status

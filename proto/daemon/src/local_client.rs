@@ -40,6 +40,11 @@ pub enum CallError {
         /// What the dialler said.
         source: DialError,
     },
+    /// The daemon closed the connection without a response.
+    #[error(
+        "the daemon exited before it responded: start it with `systemctl start shoal-agent` or `systemctl start shoal-manager`, and try again"
+    )]
+    Exited,
     /// The daemon's own words, which are made for operators.
     #[error("{}", .0.message())]
     Refused(Box<Status>),
@@ -69,6 +74,10 @@ impl From<wire::JoinResponse> for Done {
 
 impl From<Status> for CallError {
     fn from(status: Status) -> Self {
+        // Only an error of the transport has a source.
+        if std::error::Error::source(&status).is_some() {
+            return Self::Exited;
+        }
         Self::Refused(Box::new(status))
     }
 }

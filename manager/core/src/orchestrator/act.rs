@@ -82,8 +82,22 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         match (facts.main, facts.next) {
             (None, _) => self.fill(facts),
             (Some(main), None) => self.alone(facts, main),
+            (Some(main), Some(next)) if self.is_stranded(main, next) => {
+                self.draft.stop(next.id, DesiredState::Shutdown, Reason::Updated);
+            }
             (Some(main), Some(next)) => self.pair(facts, main, next),
         }
+    }
+
+    /// Whether a replacement still waits with an old placement that no rollout will change, because the task that it replaces
+    /// meets the new one.
+    fn is_stranded(&self, main: &Task, next: &Task) -> bool {
+        let scope = self.scope;
+        next.plan.node.is_none()
+            && scope.rolling().is_none()
+            && !scope.is_paused()
+            && scope.is_current(main)
+            && !scope.is_current(next)
     }
 
     /// Stops the slot's tasks that mount a volume which is being moved, and returns whether there are any. Their replacement

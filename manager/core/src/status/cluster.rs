@@ -95,7 +95,7 @@ impl Status<'_> {
         if quorum.tolerance().is_none() {
             let Quorum { working, voters } = quorum;
             let reason = format!(
-                "no quorum: {working} of {voters} managers reachable with disk space, {} needed",
+                "no quorum: {working} of {voters} managers reachable and working, {} needed",
                 voters / 2 + 1
             );
             return Down.because(reason, self.unconfirmed_since.unwrap_or(self.now));

@@ -67,7 +67,7 @@ impl<'a> Look<'a> {
         let mut lost = self
             .state
             .tasks_of_service(id)
-            .map(|task| task::lost_volume_fixes(self, task));
+            .map(|task| task::volume_fixes(self, task));
         said.fixes
             .extend(lost.find(|fixes| !fixes.is_empty()).unwrap_or_default());
         Some(said)

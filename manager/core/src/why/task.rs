@@ -12,7 +12,8 @@ use super::{Explanation, Fix, Look, cause, fix, words};
 use crate::orchestrator::evict::{is_lost, lost_since};
 use crate::orchestrator::slot::is_open;
 use crate::orchestrator::{crash_loop, restart};
-use crate::scheduler::{filter, needs_node, volumes};
+use crate::relocation;
+use crate::scheduler::{needs_node, volumes};
 use crate::state::State;
 
 impl<'a> Look<'a> {
@@ -30,13 +31,13 @@ impl<'a> Look<'a> {
         if needs_node(task) {
             said.judge(self, task);
         }
-        said.fixes.extend(lost_volume_fixes(self, task));
+        said.fixes.extend(volume_fixes(self, task));
         Some(said)
     }
 }
 
-/// The two ways to go on without the volumes that a task waits for on a node that is down or removed.
-pub(super) fn lost_volume_fixes(look: &Look<'_>, task: &Task) -> Vec<Fix> {
+/// The ways to go on when a task cannot use its volumes where they are: on a node that is lost, or that its constraints exclude.
+pub(super) fn volume_fixes(look: &Look<'_>, task: &Task) -> Vec<Fix> {
     let state = look.state;
     let slot = state
         .slot(task.plan.service, task.plan.slot)
@@ -44,32 +45,42 @@ pub(super) fn lost_volume_fixes(look: &Look<'_>, task: &Task) -> Vec<Fix> {
     let Some((slot, template)) = slot.zip(state.template_of(task)) else {
         return Vec::new();
     };
-    let home = volumes::home_of(state, slot, template)
-        .filter(|home| state.node(*home).is_none_or(|node| is_lost(node)));
     let names: Vec<String> = volumes::node_bound(template).map(words::quoted).collect();
-    let Some(home) = home.filter(|_| !names.is_empty()) else {
+    let home = volumes::home_of(state, slot, template).filter(|_| !names.is_empty());
+    let Some((home, service)) = home.zip(state.service(task.plan.service)) else {
         return Vec::new();
     };
     let (node, list) = (look.node_name(home), names.join(" "));
-    let target = state.nodes().find(|node| filter::availability(node).is_none());
-    let target = target.map_or_else(
-        || "NODE".to_owned(),
-        |node| words::node_for_command(state, node.id),
-    );
-    let restore = names
-        .iter()
-        .map(|name| format!("shoal volume restore --node {target} {name} FILE"));
-    let remove_node = state
-        .node(home)
-        .map(|_| format!("shoal node rm --force {}", words::node_for_command(state, home)));
-    let start_empty = remove_node
-        .into_iter()
-        .chain([format!("shoal volume rm --force --node {home} {list}")]);
+    let (target, unpin) = relocation::suggest_destination(state, home, &[service]);
     let fix = |words, commands| Fix {
         changes: Vec::new(),
         words,
         commands,
     };
+    if let Some(alive) = state.node(home).filter(|node| !is_lost(node)) {
+        let is_sent_away = unpin.is_empty() && relocation::unpin_command(state, service, alive).is_some();
+        let command = format!(
+            "shoal volume move --from {} --to {target} {list}",
+            words::node_for_command(state, home)
+        );
+        return Vec::from_iter(is_sent_away.then(|| {
+            fix(
+                format!("move {list} to a node that meets the constraints"),
+                vec![command],
+            )
+        }));
+    }
+    let restore = names
+        .iter()
+        .map(|name| format!("shoal volume restore --node {target} {name} FILE"))
+        .chain(unpin.clone());
+    let remove_node = state
+        .node(home)
+        .map(|_| format!("shoal node rm --force {}", words::node_for_command(state, home)));
+    let start_empty = remove_node
+        .into_iter()
+        .chain([format!("shoal volume rm --force --node {home} {list}")])
+        .chain(unpin);
     vec![
         fix(
             format!("if node {node} does not return, restore {list} from a backup"),

@@ -704,3 +704,17 @@ fn a_smaller_reservation_places_every_pending_replica() {
         ["shoal service update --reserve-memory 512m web"]
     );
 }
+
+#[test]
+fn the_value_of_a_label_that_does_not_match_is_shown() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    fixture.edit_node(node, |node| {
+        drop(node.plan.labels.insert("disk".to_owned(), "sdd".to_owned()))
+    });
+    let web = service(&mut fixture, "web", |template| {
+        template.placement.constraints = vec!["node.labels.disk==ssd".to_owned()]
+    });
+    let task = waiting(&mut fixture, web);
+    assert!(words(&why_task(&fixture, task), "n1")[0].ends_with("(the label disk is \"sdd\")"));
+}

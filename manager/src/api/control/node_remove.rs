@@ -1,9 +1,11 @@
 //! `node rm`. The request marks the node, and the leader's keeper drains it, takes it out of Raft and revokes it. A forced
 //! removal, or that of a node which is down, happens at once.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use shoal_core::orchestrator::evict::is_lost;
+use shoal_core::relocation;
 use shoal_core::scheduler::volumes::needed_on;
 use shoal_core::state::{Group, State};
 use shoal_proto::id::NodeId;
@@ -78,15 +80,20 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
         .iter()
         .map(|(volume, service)| format!("volume {volume} of service {service}"))
         .collect();
-    let volumes = needed.into_keys().collect::<Vec<_>>().join(" ");
-    let target = state
-        .nodes()
-        .find(|other| other.id != node.id && shoal_core::scheduler::filter::availability(other).is_none());
-    let target = target.map_or("NODE".into(), |other| other.name());
+    let users: BTreeSet<&str> = needed.values().copied().collect();
+    let users: Vec<_> = users
+        .into_iter()
+        .filter_map(|name| Some(&**state.service_named(name)?))
+        .collect();
+    let (target, mut commands) = relocation::suggest_destination(state, node.id, &users);
+    commands.push(format!(
+        "shoal volume move --from {name} --to {target} {}",
+        needed.into_keys().collect::<Vec<_>>().join(" ")
+    ));
     let keep = if is_lost(node) {
         "Bring the node back to keep the data".to_owned()
     } else {
-        format!("To keep the data, first run `shoal volume move --from {name} --to {target} {volumes}`")
+        format!("To keep the data, first run `{}`", commands.join(" && "))
     };
     Err(Status::failed_precondition(format!(
         "node {name} was not removed, because it holds {}. {keep}. To go on without it, run `shoal node rm --force {name}`",
