@@ -187,7 +187,7 @@ fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<Failure> {
     };
     // A paused rollback has failed itself.
     let rollback = rollout.filter(|rollout| {
-        let is_automatic = matches!(rollout.reason, Some(Reason::TooManyFailures { .. }));
+        let is_automatic = !matches!(rollout.reason, None | Some(Reason::Operator(_)));
         rollout.direction == Direction::Rollback && is_automatic && rollout.state != RolloutState::Paused
     });
     match rollback {

@@ -115,6 +115,9 @@ impl House {
             .home
             .keep(&founded.credentials, &[address.to_string()])
             .unwrap();
+        // The leader's first write changes the cluster object, and would race with a test that changes it too.
+        crate::raft::bed_test::eventually("the first node is numbered", || house.cluster().last_overlay > 0)
+            .await;
         house
     }
 
