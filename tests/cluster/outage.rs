@@ -94,7 +94,7 @@ shoal_tests::scenarios!(
     three_managers,
     [
         a_full_disk_takes_a_node_out_of_scheduling,
-        a_manager_that_cannot_be_called_is_unreachable,
+        a_leader_that_cannot_be_called_hands_over_and_is_unreachable,
         a_survivor_says_that_it_has_no_quorum,
         a_stack_is_removed_while_its_node_is_dead,
         a_manager_at_a_new_address_is_repaired_by_the_printed_command,
@@ -138,17 +138,17 @@ fn a_full_disk_takes_a_node_out_of_scheduling(cluster: &Cluster) -> Result<()> {
     wait_healthy(cluster)
 }
 
-fn a_manager_that_cannot_be_called_is_unreachable(cluster: &Cluster) -> Result<()> {
-    let leader = cluster.bed.host(cluster.leader()?);
-    let blocked = cluster.bed.host(leader.number() % 3 + 1);
+fn a_leader_that_cannot_be_called_hands_over_and_is_unreachable(cluster: &Cluster) -> Result<()> {
+    let blocked = cluster.bed.host(cluster.leader()?);
+    let other = cluster.bed.host(blocked.number() % 3 + 1);
     blocked.sh("nft 'add table inet block; add chain inet block in { type filter hook input priority -10; }; add rule inet block in iif != lo tcp dport 4600 drop'")?;
-    leader.wait_sh(
+    other.wait_sh(
         "the status",
         SOON,
         &format!("shoal cluster status | grep '^{} .*unreachable'", blocked.name()),
     )?;
     assert_ends(
-        &leader.exec("shoal cluster status --check")?,
+        &other.exec("shoal cluster status --check")?,
         8,
         &["0 more may be lost"],
     );

@@ -17,7 +17,7 @@ pub fn line(text: &str) -> String {
     out
 }
 
-/// As [`line`], but keeps line breaks. Every line after the first is indented, so that it cannot pass for a message.
+/// As [`line()`], but keeps line breaks. Every line after the first is indented, so that it cannot pass for a message.
 #[must_use]
 pub fn paragraph(text: &str) -> String {
     text.lines().map(line).collect::<Vec<_>>().join("\n  ")

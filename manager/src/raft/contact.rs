@@ -9,6 +9,29 @@ use super::handle::{REACHABLE_WITHIN, RaftHandle};
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(4);
 /// Extra time for a manager that has never responded, because managers often start together.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
+/// A leader that nobody can connect to hands over after so many checks in a row, one per second.
+const SHUT_IN_CHECKS: u32 = 3;
+
+/// Hands the leadership over while no other manager can connect to this one. Raft keeps such a leader, because its own
+/// requests succeed, but agents and forwarded requests cannot reach it.
+pub(super) async fn hand_over_when_shut_in(raft: RaftHandle) {
+    let mut checks = 0;
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let is_greeted = raft
+            .members()
+            .voters
+            .iter()
+            .any(|voter| raft.is_greeted_by(voter.raft_id));
+        let is_shut_in = raft.leadership_now().am_leader() && raft.reach().0 > 1 && !is_greeted;
+        checks = if is_shut_in { checks + 1 } else { 0 };
+        if checks >= SHUT_IN_CHECKS {
+            tracing::warn!("no other manager can connect to this one, so it hands the leadership over");
+            raft.hand_over().await;
+            checks = 0;
+        }
+    }
+}
 
 impl RaftHandle {
     /// The time since a manager last responded, or since this one started.

@@ -103,6 +103,7 @@ pub async fn start(
     };
     spawn_watchers(&handle, leadership, config.snapshot.bytes);
     spawn(&handle, greet_others(handle.clone()));
+    spawn(&handle, super::contact::hand_over_when_shut_in(handle.clone()));
     stand_alone(&handle).await;
     Ok(handle)
 }
