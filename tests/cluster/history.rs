@@ -11,6 +11,8 @@ use shoal_tests::cluster::Cluster;
 
 /// How often the leader is disturbed. `deploy/test --full` sets `SHOAL_HISTORY_ROUNDS` to 200.
 const ROUNDS: usize = 9;
+/// Successful writes, and reads, that each round waits for. A busy machine would otherwise leave too few to check.
+const CALLS_PER_ROUND: usize = 3;
 const SOON: Duration = Duration::from_secs(60);
 
 /// A short rest after each call leaves something of the machine to the managers, and to other tests.
@@ -69,6 +71,7 @@ fn nothing_acknowledged_is_lost_and_no_read_goes_back() -> Result<()> {
     }
     for round in 0..rounds {
         disturb(&cluster, round)?;
+        wait_for_calls(&cluster, CALLS_PER_ROUND * (round + 1))?;
     }
     for host in cluster.bed.hosts() {
         host.sh("touch /root/stop")?;
@@ -106,6 +109,26 @@ fn disturb(cluster: &Cluster, round: usize) -> Result<()> {
             host.plug()
         }
     }
+}
+
+fn wait_for_calls(cluster: &Cluster, wanted: usize) -> Result<()> {
+    wait_for("successful writes and reads", SOON, || {
+        let count = |script: &str| -> usize {
+            let hosts = cluster.bed.hosts().iter();
+            hosts
+                .filter_map(|host| host.sh(script).ok()?.trim().parse::<usize>().ok())
+                .sum()
+        };
+        let (writes, reads) = (
+            count("awk '$4 == 0' /root/writes.log | wc -l"),
+            count("wc -l </root/reads.log"),
+        );
+        if writes.min(reads) >= wanted {
+            Ok(())
+        } else {
+            Err(format!("{writes} writes, {reads} reads"))
+        }
+    })
 }
 
 fn check(cluster: &Cluster) -> Result<()> {
