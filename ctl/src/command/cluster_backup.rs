@@ -15,7 +15,7 @@ use super::output_file::OutputFile;
 use crate::clock;
 use crate::exit::{Ends, Exit};
 use crate::render::inspect;
-use crate::render::output::{Format, say};
+use crate::render::output::{Format, FormatArgs, say};
 use crate::session::Session;
 use crate::values::show_bytes;
 
@@ -60,14 +60,8 @@ pub struct InspectBackupArgs {
     /// File with the age private key, for a backup that is encrypted to a public key
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "passphrase_file")]
     identity: Option<PathBuf>,
-    /// table or json
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "table",
-        hide_possible_values = true
-    )]
-    format: Format,
+    #[command(flatten)]
+    output: FormatArgs,
     /// A file that `shoal cluster backup` wrote
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
@@ -195,7 +189,7 @@ pub(super) fn inspect(args: &InspectBackupArgs) -> anyhow::Result<Exit> {
         identity: args.identity.as_deref(),
     };
     let manifest = cluster_backup::read(&args.file, keys, || prompt("Passphrase"), &mut io::sink())?;
-    if args.format == Format::Table {
+    if args.output.format == Format::Table {
         say(&manifest.to_string());
         return Ok(Exit::Done);
     }

@@ -7,7 +7,7 @@ use shoal_proto::health::Problem;
 use super::{cluster_spare, warn};
 use crate::client::{ClusterStatus, ManagerRow, PausedRestore};
 use crate::exit::{Ends, Exit};
-use crate::render::output::{Format, say};
+use crate::render::output::{Format, FormatArgs, say};
 use crate::render::table::{Table, since};
 use crate::render::{escape, inspect};
 use crate::session::Session;
@@ -18,19 +18,13 @@ pub struct StatusArgs {
     /// Exit with 8 if anything needs attention. Without a quorum the exit code is always 6
     #[arg(long)]
     check: bool,
-    /// table or json
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "table",
-        hide_possible_values = true
-    )]
-    format: Format,
+    #[command(flatten)]
+    output: FormatArgs,
 }
 
 pub(super) async fn run(session: &Session, args: StatusArgs) -> anyhow::Result<Exit> {
     let status = session.cluster().await?.status().await?;
-    if args.format == Format::Json {
+    if args.output.format == Format::Json {
         say(&format!("{}\n", as_data(&status)));
     } else {
         say(&[

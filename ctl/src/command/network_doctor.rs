@@ -9,26 +9,20 @@ use shoal_proto::reach::{Answers, Reach};
 
 use crate::client::diagnosis::{Diagnosis, Mended, NodeSeen};
 use crate::exit::Exit;
-use crate::render::output::{Format, say};
+use crate::render::output::{Format, FormatArgs, say};
 use crate::render::table::{Table, ago};
 use crate::session::Session;
 
 /// Arguments of `network doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
-    /// table, or json: one object
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "table",
-        hide_possible_values = true
-    )]
-    format: Format,
+    #[command(flatten)]
+    output: FormatArgs,
 }
 
 pub(super) async fn run(session: &Session, args: DoctorArgs) -> anyhow::Result<Exit> {
     let found = session.cluster().await?.diagnose_network().await?;
-    match args.format {
+    match args.output.format {
         Format::Json => say(&format!("{}\n", data(&found))),
         Format::Table => say(&text(&found)),
     };

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::client::simulate::{Fate, Simulation};
 use crate::exit::{Ends, Exit};
-use crate::render::output::{Format, say};
+use crate::render::output::{Format, FormatArgs, say};
 use crate::render::table::Table;
 use crate::session::Session;
 use crate::values::show_duration;
@@ -22,14 +22,8 @@ pub struct SimulateArgs {
     /// A node that is drained; may be given several times
     #[arg(long, value_name = "NODE")]
     drain: Vec<String>,
-    /// table, or json: one object
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "table",
-        hide_possible_values = true
-    )]
-    format: Format,
+    #[command(flatten)]
+    output: FormatArgs,
 }
 
 pub(crate) async fn run(session: &Session, args: SimulateArgs) -> anyhow::Result<Exit> {
@@ -38,7 +32,7 @@ pub(crate) async fn run(session: &Session, args: SimulateArgs) -> anyhow::Result
         return Err(Ends::with(Exit::Usage, message));
     }
     let found = session.cluster().await?.simulate(&args.kill, &args.drain).await?;
-    Ok(tell(&found, args.format))
+    Ok(tell(&found, args.output.format))
 }
 
 /// Says what would happen; it ends as a refusal where a task would be left without a place.

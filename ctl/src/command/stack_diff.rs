@@ -10,7 +10,7 @@ use super::stack_select::SelectArgs;
 use crate::client::{DeployOrder, Extent};
 use crate::exit::{Ends, Exit};
 use crate::plan::{self, Change, What};
-use crate::render::output::Format;
+use crate::render::output::FormatArgs;
 use crate::session::Session;
 
 /// Arguments of `stack diff`.
@@ -29,14 +29,8 @@ pub struct DiffArgs {
     /// End with 8 when something differs
     #[arg(long)]
     exit_code: bool,
-    /// text, or json: one thing a line
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "text",
-        hide_possible_values = true
-    )]
-    format: Format,
+    #[command(flatten)]
+    output: FormatArgs,
     /// Name of the stack; with -c it may be left out, as for `stack deploy`
     stack: Option<String>,
     /// Revision to begin at; without it the one before the newest
@@ -53,7 +47,7 @@ pub(super) async fn run(session: &Session, args: DiffArgs) -> anyhow::Result<Exi
     } else {
         between_revisions(session, &args).await?
     };
-    print_plan(&changes, args.format);
+    print_plan(&changes, args.output.format);
     let differs = changes.iter().any(|change| change.what != What::Unchanged);
     Ok(if args.exit_code && differs {
         Exit::Differs

@@ -12,7 +12,7 @@ use crate::compose::run::Outside;
 use crate::compose::{self, Input, Loaded, Options, Report};
 use crate::exit::{Ends, Exit};
 use crate::render::diagnostic::{self, Style};
-use crate::render::output::{Format, say};
+use crate::render::output::{Format, FormatArgs, say};
 
 /// Most bytes taken from standard input.
 const STDIN_BYTES_MAX: u64 = 4 << 20;
@@ -55,14 +55,8 @@ pub struct FileArgs {
 pub struct CheckArgs {
     #[command(flatten)]
     files: FileArgs,
-    /// text, or json: one finding a line
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "text",
-        hide_possible_values = true
-    )]
-    format: Format,
+    #[command(flatten)]
+    output: FormatArgs,
     /// Name of the stack, for the length of full names
     stack: Option<String>,
 }
@@ -188,7 +182,7 @@ fn style() -> Style {
 /// # Errors
 /// With [`Exit::Usage`] when they cannot be deployed.
 pub(crate) fn check(args: &CheckArgs) -> anyhow::Result<Exit> {
-    if args.format == Format::Table {
+    if args.output.format == Format::Table {
         let loaded = args.files.load(args.stack.clone())?;
         let services = match loaded.model.services.len() {
             1 => "1 service".to_owned(),

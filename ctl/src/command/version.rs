@@ -7,21 +7,15 @@ use shoal_proto::level;
 use super::warn;
 use crate::client::{ClusterStatus, NodeRow};
 use crate::exit::Exit;
-use crate::render::output::{Format, say};
+use crate::render::output::{Format, FormatArgs, say};
 use crate::render::table::Table;
 use crate::session::Session;
 
 /// Arguments of `version`.
 #[derive(Debug, Args)]
 pub struct VersionArgs {
-    /// table or json
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "table",
-        hide_possible_values = true
-    )]
-    format: Format,
+    #[command(flatten)]
+    output: FormatArgs,
 }
 
 /// Arguments of `cluster upgrade`.
@@ -36,7 +30,7 @@ pub struct UpgradeArgs {
 pub(crate) async fn run(session: &Session, args: &VersionArgs) -> anyhow::Result<Exit> {
     let status = async { session.cluster().await?.status().await }.await;
     let known = status.as_ref().ok();
-    if args.format == Format::Json {
+    if args.output.format == Format::Json {
         let managers = known.iter().flat_map(|status| &status.managers);
         let managers: Vec<_> = managers
             .map(|one| json!({"Hostname": one.hostname, "Version": one.version}))

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::client::why::{Cause, Explanation, Fix, Matter, Shortfall, Verdict};
 use crate::exit::Exit;
-use crate::render::output::{Format, say};
+use crate::render::output::{Format, FormatArgs, say};
 use crate::render::table::Table;
 use crate::render::{escape, inspect};
 use crate::session::Session;
@@ -22,14 +22,8 @@ pub struct WhyArgs {
     /// What is meant, where the name alone may mean more: task, service or node
     #[arg(long, value_name = "KIND", hide_possible_values = true)]
     kind: Option<KindOf>,
-    /// table, or json: one object
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "table",
-        hide_possible_values = true
-    )]
-    format: Format,
+    #[command(flatten)]
+    output: FormatArgs,
 }
 
 /// What can be asked about.
@@ -51,7 +45,7 @@ pub(crate) async fn run(session: &Session, args: WhyArgs) -> anyhow::Result<Exit
         Some(KindOf::Node) => "node",
     };
     let said = session.cluster().await?.why(&args.wanted, kind).await?;
-    match args.format {
+    match args.output.format {
         Format::Json => say(&format!("{}\n", data(&said))),
         Format::Table => say(&text(&said)),
     };

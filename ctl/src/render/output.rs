@@ -37,6 +37,19 @@ pub struct PrintArgs {
     pub quiet: bool,
 }
 
+/// The `--format` option of commands that take no template.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct FormatArgs {
+    /// table, or json: one object per line
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        default_value = "table",
+        hide_possible_values = true
+    )]
+    pub format: Format,
+}
+
 /// For eyes or for programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
