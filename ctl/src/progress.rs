@@ -106,7 +106,13 @@ pub fn look(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     let newest = newest_per_slot(tasks);
     let fits = |t: &&TaskRow| t.up_to_date && (settled(t) || rests(t, tasks));
     let fit: Vec<&TaskRow> = newest.values().copied().filter(fits).collect();
-    let (done, watched_ms) = (fit.len() as u64, watched_ms(row, &fit));
+    // The managers decide which slots are healthy. The tasks are a separate read, so both must agree.
+    let done = row
+        .status
+        .reported_updated()
+        .unwrap_or(u64::MAX)
+        .min(fit.len() as u64);
+    let watched_ms = watched_ms(row, &fit);
     let verdict = verdict(row, tasks, &newest, (done, watched_ms.is_some()));
     let mut shown = stopping(tasks);
     shown.extend(&newest);

@@ -138,6 +138,16 @@ fn a_service_has_converged_when_every_slot_runs_the_wanted_revision_and_nothing_
 }
 
 #[test]
+fn a_running_task_counts_only_when_the_managers_report_its_slot_as_updated() {
+    let tasks = [task(1, 1, NEW, DesiredState::Running, TaskState::Running)];
+    let mut row = service(1, None);
+    row.status.health = shoal_proto::health::HealthState::Down.because("crashed 3 times", Timestamp::ZERO);
+    assert_eq!(look(&row, &tasks).verdict, Verdict::Going);
+    row.status.updated = 1;
+    assert_eq!(look(&row, &tasks).verdict, Verdict::Converged);
+}
+
+#[test]
 fn a_task_on_a_node_that_is_down_neither_counts_nor_delays_the_wait() {
     let on_down_node = |which, desired| TaskRow {
         unknown_since: Some(Timestamp::ZERO),

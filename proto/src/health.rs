@@ -96,10 +96,18 @@ pub struct ServiceHealth {
     pub health: Health,
     /// Slots with a healthy task on a node that is up, or whose task completed as intended.
     pub available: u64,
-    /// Slots that run the wanted revision.
+    /// Slots that are available with the wanted revision.
     pub updated: u64,
     /// Slots of the wanted revision that are in a crash loop.
     pub crashing: u64,
+}
+
+impl ServiceHealth {
+    /// The updated slots. `None` if the manager reports no health, as 0.1.0 does.
+    #[must_use]
+    pub fn reported_updated(&self) -> Option<u64> {
+        (self.health != Health::default()).then_some(self.updated)
+    }
 }
 
 /// An object that needs attention.

@@ -18,6 +18,7 @@ use super::scope::Scope;
 use super::slot::is_open;
 use super::{crash_loop, restart};
 use crate::state::State;
+use crate::status::Status;
 
 /// Where a deployment stands.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,7 +126,7 @@ fn judge_one(
         .is_some_and(|good| scope.is_content_wanted(good));
     let crashed = |slot: &Arc<Slot>| slot.crashes.is_some() && scope.is_content_wanted(slot.revision);
     let at_once = good == Good::AtOnce && !state.slots_of(service.id).any(crashed);
-    if (watched || at_once) && is_as_asked(&scope, Condition::Healthy) {
+    if (watched || at_once) && Status::new(state, now).is_converged(service) {
         return Verdict::Converged;
     }
     if let Some(why) = stuck(&found, now) {

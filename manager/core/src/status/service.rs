@@ -76,10 +76,31 @@ impl Status<'_> {
             health: ServiceHealth {
                 health: self.confirmed(health),
                 available,
-                updated: count_slots(&|task| is_new(task) && runs(self.state, task)),
+                updated: self.updated_slots(&scope, &slots),
                 crashing: count_slots(&|task| is_new(task) && self.crash_loop(task).is_some()),
             },
         }
+    }
+
+    /// Whether a service has all the healthy tasks of its wanted revision that it should have.
+    #[must_use]
+    pub fn is_converged(&self, service: &Arc<Service>) -> bool {
+        let status = self.service(service);
+        status.health.updated >= status.desired
+    }
+
+    /// The slots that would be available without the tasks of other revisions.
+    fn updated_slots(&self, scope: &Scope<'_>, slots: &[&[&Arc<Task>]]) -> u64 {
+        let updated = slots.iter().filter(|slot| {
+            let current: Vec<_> = slot
+                .iter()
+                .copied()
+                .filter(|task| scope.is_current(task))
+                .collect();
+            self.slot(scope, &current)
+                .is_some_and(|health| health.state == Healthy)
+        });
+        updated.count() as u64
     }
 
     /// Includes the slots that the leader has yet to fill, so that a new service does not look complete.

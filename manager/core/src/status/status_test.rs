@@ -112,6 +112,22 @@ fn a_paused_update_shows_although_every_task_runs() {
 }
 
 #[test]
+fn a_running_task_that_fails_its_health_check_has_not_converged() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let web = fixture.service("web", 1);
+    let task = fixture.task(web, 1, Some(node), TaskState::Running);
+    let is_converged = |fixture: &Fixture| {
+        Status::new(&fixture.state, fixture.now).is_converged(fixture.state.service(web.0).unwrap())
+    };
+    assert!(is_converged(&fixture));
+    let mut status = Box::new(fixture.read(task).status);
+    status.healthy = Some(false);
+    fixture.change(crate::state::Change::TaskStatus { task, node, status });
+    assert!(!is_converged(&fixture));
+}
+
+#[test]
 fn without_a_quorum_the_cluster_is_down_and_everything_else_is_unknown() {
     let mut fixture = Fixture::new();
     let node = fixture.node();

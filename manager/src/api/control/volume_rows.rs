@@ -90,6 +90,8 @@ pub(super) fn only(
             let nodes = found.iter().chain([&last]).map(|row| {
                 if row.hostname.is_empty() {
                     format!("{} (removed)", row.node_id)
+                } else if !row.service_name.is_empty() {
+                    format!("{} (used by {})", row.hostname, row.service_name)
                 } else {
                     row.hostname.clone()
                 }
