@@ -134,6 +134,7 @@ pub(super) async fn prepare(session: &Session, from: &FromFiles<'_>) -> anyhow::
     let running = running(&mut cluster, &converted.spec.services, &before).await?;
     if !from.allow_unset {
         stack_unset::check(&loaded, &converted.spec.services, &running)?;
+        stack_unset::check_configs(&loaded, &mut cluster).await?;
     }
     let services = &mut converted.spec.services;
     let docker = Docker::default();

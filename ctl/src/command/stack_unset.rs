@@ -5,12 +5,32 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use shoal_proto::service::{Mode, ServiceSpec};
 
+use crate::client::{Cluster, ContentKind};
 use crate::compose::Loaded;
 use crate::compose::unset::UnsetUse;
 use crate::exit::{Ends, Exit};
 
 /// Blanked values that the error names.
 const NAMED_MAX: usize = 10;
+
+/// Refuses a config whose `content` would become shorter than the deployed one.
+pub(super) async fn check_configs(loaded: &Loaded, cluster: &mut Cluster) -> anyhow::Result<()> {
+    if loaded.unset_in_configs.is_empty() {
+        return Ok(());
+    }
+    let deployed = cluster.contents(ContentKind::Config, Vec::new()).await?;
+    let describe = |(key, variable): &(String, String)| {
+        let config = loaded.model.configs.get(key)?;
+        let name = config
+            .name
+            .clone()
+            .unwrap_or_else(|| format!("{}_{key}", loaded.stack));
+        let current = deployed.iter().find(|row| row.name == name)?.versions.last()?;
+        let is_blanked = (config.bytes.as_ref()?.len() as u64) < current.size_bytes;
+        is_blanked.then(|| format!("{variable} (for config {key})"))
+    };
+    refuse(loaded.unset_in_configs.iter().filter_map(describe))
+}
 
 /// `wanted` are the services of the file, and `running` the current specs by name.
 pub(super) fn check(
@@ -28,13 +48,11 @@ pub(super) fn check(
     };
     let describe =
         |used: &UnsetUse| format!("{} (for {} of service {})", used.variable, used.key, used.service);
-    let blanked: Vec<String> = loaded
-        .unset
-        .iter()
-        .filter(blanks)
-        .take(NAMED_MAX)
-        .map(describe)
-        .collect();
+    refuse(loaded.unset.iter().filter(blanks).map(describe))
+}
+
+fn refuse(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
+    let blanked: Vec<String> = blanked.take(NAMED_MAX).collect();
     if blanked.is_empty() {
         return Ok(());
     }

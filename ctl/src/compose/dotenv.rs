@@ -18,6 +18,8 @@ pub struct Variable {
     pub name: String,
     /// None: to be taken from the caller's environment.
     pub value: Option<String>,
+    /// The first variable in the value that is not set and has no default.
+    pub unset: Option<String>,
     /// Where the name stands.
     pub place: Place,
 }
@@ -83,6 +85,7 @@ pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
         out.push(Variable {
             name: name.to_owned(),
             value,
+            unset: None,
             place,
         });
     }
@@ -133,6 +136,7 @@ impl Reader {
                 return Ok(Variable {
                     name,
                     value: None,
+                    unset: None,
                     place,
                 });
             }
@@ -147,6 +151,7 @@ impl Reader {
             return Ok(Variable {
                 name,
                 value: Some(template.text()),
+                unset: None,
                 place,
             });
         };
@@ -162,6 +167,7 @@ impl Reader {
         Ok(Variable {
             name,
             value: Some(expanded.text),
+            unset: expanded.unset.into_iter().next(),
             place,
         })
     }

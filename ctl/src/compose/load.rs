@@ -80,6 +80,8 @@ pub struct Loaded {
     pub env_files: Vec<String>,
     /// Where active services use variables that are not set.
     pub unset: Vec<UnsetUse>,
+    /// The configs whose `content` uses a variable that is not set, each with that variable.
+    pub unset_in_configs: Vec<(String, String)>,
     /// Warnings, with the texts.
     pub report: Report,
 }
@@ -171,7 +173,9 @@ fn load_into(options: &Options, report: &mut Report) -> Option<Loaded> {
     };
     let mut model = read::model(&active, &mut reader);
     let mut builds = read::builds(&tree, &mut reader);
-    let unset = unset::find(&active, &reader);
+    let mut unset = unset::find(&active, &reader);
+    unset.append(&mut reader.env_files.unset);
+    let unset_in_configs = unset::find_in_configs(&active, &reader);
     let stack = stack_name(&variables, &model, findings);
     if options.images == Images::Built {
         builds = build::named(&mut model, builds, &stack, findings);
@@ -182,6 +186,7 @@ fn load_into(options: &Options, report: &mut Report) -> Option<Loaded> {
     }
     Some(Loaded {
         unset,
+        unset_in_configs,
         builds,
         model,
         stack,

@@ -49,6 +49,18 @@ pub(super) fn find(tree: &Node, reader: &Reader<'_>) -> Vec<UnsetUse> {
     uses
 }
 
+/// The configs whose `content` has such a use, each with the variable.
+pub(super) fn find_in_configs(tree: &Node, reader: &Reader<'_>) -> Vec<(String, String)> {
+    let configs = tree.as_map().and_then(|root| root.get("configs"));
+    let unset = |(key, body): (&str, &Node)| {
+        Some((
+            key.to_owned(),
+            first_unset(body.as_map()?.get("content")?, reader)?,
+        ))
+    };
+    configs.into_iter().flat_map(entries).filter_map(unset).collect()
+}
+
 fn entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
     node.as_map()
         .into_iter()

@@ -12,6 +12,7 @@ use crate::compose::path::Path;
 use crate::compose::run::MAX_VALUES;
 use crate::compose::source::{FileId, MAX_FILE_BYTES, Place, Sources};
 use crate::compose::tree::{Node, Scalar, Style};
+use crate::compose::unset::UnsetUse;
 
 /// Files with variables that were read already: many services may name the same one.
 #[derive(Default)]
@@ -22,6 +23,8 @@ pub struct EnvFiles {
     lines: HashMap<(FileId, bool, FileId), Rc<[Variable]>>,
     /// Lines that services took, all together.
     taken: usize,
+    /// Values in these files that use a variable that is not set.
+    pub unset: Vec<UnsetUse>,
 }
 
 impl EnvFiles {
@@ -44,6 +47,16 @@ pub(super) fn variables(
         let value = variable
             .value
             .or_else(|| reader.variable(variable.place, &variable.name));
+        let unset = variable
+            .unset
+            .or_else(|| value.is_none().then(|| variable.name.clone()));
+        if let (Some(unset), Path::Key(_, name)) = (unset, service.path) {
+            reader.env_files.unset.push(UnsetUse {
+                service: name.to_owned(),
+                key: format!("environment.{}", variable.name),
+                variable: unset,
+            });
+        }
         match value {
             Some(value) => out.insert(variable.name, Some(value)),
             None => out.remove(&variable.name).flatten().map(Some),
