@@ -97,14 +97,37 @@ impl Names {
         if let Some(address) = reversed(&question.name) {
             return self.pointer(&asker, address, question.kind);
         }
-        let found = self.addresses(&asker, &question.name, question.kind);
-        let found = found.or_else(|| self.hosts(&asker, &question.name, question.kind));
+        let found = self.lookup(&asker, &question.name, question.kind);
+        let found = found.or_else(|| self.lookup_qualified(&asker, question));
         // A container that is only on internal networks must not reach the outside through DNS either.
         let is_internal = self.zones(&asker).all(|zone| zone.is_internal);
         found.unwrap_or(if is_internal {
             Answer::Unknown
         } else {
             Answer::Outside
+        })
+    }
+
+    fn lookup(&self, asker: &Asker, name: &str, kind: Kind) -> Option<Answer> {
+        self.addresses(asker, name, kind)
+            .or_else(|| self.hosts(asker, name, kind))
+    }
+
+    /// Looks up `NAME.NETWORK` on that network alone, if the container is on it.
+    fn lookup_qualified(&self, asker: &Asker, question: &Question) -> Option<Answer> {
+        asker.zones.iter().find_map(|zone| {
+            let name = question
+                .name
+                .strip_suffix(&self.0.zones[*zone].name)?
+                .strip_suffix('.')?;
+            self.lookup(
+                &Asker {
+                    zones: vec![*zone],
+                    service: asker.service.clone(),
+                },
+                name,
+                question.kind,
+            )
         })
     }
 

@@ -34,6 +34,8 @@ pub(super) struct Asker {
 #[derive(Debug)]
 pub(super) struct Zone {
     network: NetworkId,
+    /// The network's name in lower case.
+    pub(super) name: String,
     pub(super) subnet: Subnet,
     prefix: Option<Prefix>,
     /// Who answers to a name, by the name in lower case.
@@ -102,6 +104,7 @@ impl Table {
         networks.sort_by_key(|(id, network)| (network.prefix.is_none(), &network.name, **id));
         let zones = networks.into_iter().map(|(id, network)| Zone {
             network: *id,
+            name: network.name.to_lowercase(),
             subnet: network.subnet,
             prefix: network.prefix,
             holders: HashMap::new(),
