@@ -15,6 +15,7 @@ shoal_tests::scenarios!(
         a_renamed_service_waits_for_the_old_writer_of_its_volume,
         changed_volume_options_are_refused,
         a_port_moves_from_host_mode_to_ingress,
+        two_services_swap_their_ports,
         one_of_three_concurrent_first_deploys_wins,
         a_pruned_network_is_prepared_again,
         dependents_stop_first,
@@ -63,13 +64,26 @@ fn an_unset_variable_does_not_blank_a_running_password(cluster: &Cluster) -> Res
     write(
         cluster,
         "unset",
-        "services: {db: {image: 'shoal/idle:1', environment: ['PASSWORD=${PW}'], deploy: {replicas: 0}}}",
+        "
+services:
+  db: {image: 'shoal/idle:1', environment: ['PASSWORD=${PW}'], env_file: db.env, configs: [login], deploy: {replicas: 0}}
+configs: {login: {content: 'password=${LOGIN}'}}",
     )?;
-    run(cluster, "unset", "echo PW=hunter2 >.env; deploy && rm .env")?.ok()?;
+    let files = "echo 'URL=db?key=${KEY}' >db.env; printf 'PW=hunter2\\nKEY=k\\nLOGIN=l\\n' >.env";
+    run(cluster, "unset", &format!("{files}; deploy && rm .env"))?.ok()?;
     assert_ends(
         &run(cluster, "unset", "deploy")?,
         1,
-        &["PW (for environment.PASSWORD of service db)", "--allow-unset"],
+        &[
+            "PW (for environment.PASSWORD of service db)",
+            "KEY (for environment.URL",
+            "--allow-unset",
+        ],
+    );
+    assert_ends(
+        &run(cluster, "unset", "export PW=hunter2 KEY=k; deploy")?,
+        1,
+        &["LOGIN (for config login)"],
     );
     assert!(
         cluster
@@ -138,6 +152,25 @@ services:
     )?
     .ok()?;
     cluster.wait_answer(1, 8505, SOON).map(drop)
+}
+
+fn two_services_swap_their_ports(cluster: &Cluster) -> Result<()> {
+    write(
+        cluster,
+        "swap",
+        "
+services:
+  one: {image: 'shoal/idle:1', ports: ['${ONE}:80'], deploy: {replicas: 0}}
+  two: {image: 'shoal/idle:1', ports: ['${TWO}:80'], deploy: {replicas: 0}}",
+    )?;
+    run(
+        cluster,
+        "swap",
+        "export ONE=8506 TWO=8507; deploy && export ONE=8507 TWO=8506 && deploy",
+    )?
+    .ok()?;
+    let services = "shoal service ls | grep 'swap_one .*8507' && shoal service ls | grep 'swap_two .*8506'";
+    run(cluster, "swap", services)?.ok().map(drop)
 }
 
 fn one_of_three_concurrent_first_deploys_wins(cluster: &Cluster) -> Result<()> {
@@ -269,6 +302,11 @@ networks: {default: {internal: true}}",
             SOON,
             &format!("shoal exec names_mq.{from} nslookup -type=a mq-{to}"),
         )?;
+        for name in [format!("mq-{to}"), "mq".to_owned(), "tasks.names_mq".to_owned()] {
+            cluster.ok(&format!(
+                "exec names_mq.{from} nslookup -type=a {name}.names_default"
+            ))?;
+        }
     }
     assert_ends(
         &cluster.shoal("exec names_mq.1 nslookup -type=a nowhere.example")?,

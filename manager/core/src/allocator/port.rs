@@ -151,6 +151,22 @@ pub fn check_host_mode(
     Ok(())
 }
 
+/// Whether any two services need the same port. Reads the services, and does not rely on the port index.
+#[must_use]
+pub fn has_conflict(state: &State) -> bool {
+    let mut published = BTreeSet::new();
+    state
+        .services()
+        .filter(|service| service.removed_at.is_none())
+        .any(|service| {
+            let ports = &service.settings.ingress_ports;
+            !ports
+                .iter()
+                .all(|port| published.insert((port.protocol, port.published_port)))
+                || check_host_mode(state, service.id, ports, &TaskTemplate::default()).is_err()
+        })
+}
+
 fn on_nodes(port: &HostPort, how: &'static str, name: &str) -> PortError {
     PortError::OnNodes {
         port: port.published_port,

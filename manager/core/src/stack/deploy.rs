@@ -72,8 +72,8 @@ pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, 
         let named: BTreeSet<String> = spec.services.iter().map(|one| fold_name(&one.name)).collect();
         draft.remove_others(plan.ids, &named)?;
     }
-    each_in_turn(in_order(&spec.services)?, |wanted| {
-        service(&mut draft, plan, wanted, last)
+    each_in_turn(&mut draft, in_order(&spec.services)?, |draft, wanted| {
+        service(draft, plan, wanted, last)
     })?;
     if order.prune == Prune::Services {
         remove_unused(&mut draft, spec)?;

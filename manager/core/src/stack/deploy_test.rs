@@ -160,6 +160,33 @@ fn a_port_goes_from_one_service_to_another_in_one_deployment() {
 }
 
 #[test]
+fn two_services_may_swap_their_ports_but_not_share_one() {
+    let (mut house, mut spec) = house_with_shop();
+    for (ports, is_accepted) in [
+        ([80, 81], true),
+        ([81, 80], true),
+        ([80, 80], false),
+        ([81, 81], false),
+    ] {
+        for (service, port) in spec.services.iter_mut().zip(ports) {
+            service.settings.ingress_ports[0].published_port = port;
+        }
+        assert_eq!(
+            house.deploy(&spec, Prune::Nothing).is_ok(),
+            is_accepted,
+            "{ports:?}"
+        );
+    }
+    let holder = house.state.service_named(&spec.services[1].name).unwrap();
+    assert!(
+        house
+            .state
+            .port_holders(holder.settings.ingress_ports[0].protocol, 80)
+            .eq([holder.id])
+    );
+}
+
+#[test]
 fn a_refused_part_refuses_the_whole_and_says_which() {
     let (mut house, mut spec) = house_with_shop();
     spec.services[1].template.placement.constraints = vec!["node.colour == red".to_owned()];

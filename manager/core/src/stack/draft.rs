@@ -11,6 +11,7 @@ use shoal_proto::time::Timestamp;
 
 use super::answer::{StackChange, StackDeployed};
 use super::detail;
+use crate::allocator::port;
 use crate::ids::IdSource;
 use crate::plan::{Done, Ground, Plan, Refused};
 use crate::service::revise::{self, ReviseError};
@@ -273,21 +274,35 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// Does something to each. What is refused because another one holds it, such as a port, has a second turn: that one
-/// may have given it up by then.
-pub(super) fn each_in_turn<T: Copy>(
+/// Plans each service. One that is refused because another holds its port gets a second turn, after the others. If services
+/// swap ports, no order works: the rest is then planned as if all ports were free, and only the end state is checked.
+pub(super) fn each_in_turn<'a, T: Copy>(
+    draft: &mut Draft<'a>,
     all: impl IntoIterator<Item = T>,
-    mut act: impl FnMut(T) -> Result<(), Refused>,
+    mut act: impl FnMut(&mut Draft<'a>, T) -> Result<(), Refused>,
 ) -> Result<(), Refused> {
     let mut again = Vec::new();
     for one in all {
-        match act(one) {
+        match act(draft, one) {
             // Others may need one that has to wait.
             Err(refused) if refused.ground == Ground::Taken || !again.is_empty() => again.push(one),
             done => done?,
         }
     }
-    again.into_iter().try_for_each(act)
+    let mut conflict = None;
+    for one in again {
+        match act(draft, one) {
+            Err(refused) if refused.ground == Ground::Taken => {
+                conflict.get_or_insert(refused);
+                draft.scratch.clear_port_index();
+                act(draft, one)?;
+            }
+            done => done?,
+        }
+    }
+    conflict
+        .filter(|_| port::has_conflict(&draft.scratch))
+        .map_or(Ok(()), Err)
 }
 
 /// Services of a stack that were not removed.

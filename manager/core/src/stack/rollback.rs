@@ -72,7 +72,9 @@ pub fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result<StackP
     // What goes is first, so that its ports are free.
     let named: BTreeSet<String> = wanted.iter().map(|(name, _)| fold_name(name)).collect();
     draft.remove_others(plan.ids, &named)?;
-    each_in_turn(&wanted, |(name, id)| back.bring(&mut draft, plan, (name, *id)))?;
+    each_in_turn(&mut draft, &wanted, |draft, (name, id)| {
+        back.bring(draft, plan, (name, *id))
+    })?;
     let (services, names) = draft.services();
     let newest = history::find(stack, 0)?;
     if draft.group.is_empty() && newest.services == services && newest.settings == back.settings {

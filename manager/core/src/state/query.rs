@@ -281,6 +281,11 @@ impl State {
         self.indexes.ports.of(&(protocol, port)).copied()
     }
 
+    /// Makes every port look free. Only for a scratch copy on which a transaction is planned.
+    pub(crate) fn clear_port_index(&mut self) {
+        self.indexes.ports = Default::default();
+    }
+
     /// Services that publish ports on every node and were not removed; one may come more than once.
     pub fn services_with_ports(&self) -> impl Iterator<Item = ServiceId> + use<'_> {
         self.indexes.ports.values().copied()
