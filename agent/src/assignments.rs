@@ -143,7 +143,7 @@ pub struct Assignments {
     pub carried: BTreeMap<NetworkId, Network>,
     /// What this node knows of the cluster's networks.
     #[serde(default)]
-    pub view: Option<View>,
+    pub view: Option<Arc<View>>,
 }
 
 impl Assignments {
@@ -184,8 +184,8 @@ impl Assignments {
     /// A complete view takes the place of what was known; managers that send none leave it.
     fn see(&mut self, change: ViewChange, extent: Extent) {
         match (extent, &mut self.view) {
-            (Extent::Increment, Some(view)) => view.take(change),
-            _ => self.view = change.into_view(),
+            (Extent::Increment, Some(view)) => Arc::make_mut(view).take(change),
+            _ => self.view = change.into_view().map(Arc::new),
         }
     }
 

@@ -97,7 +97,7 @@ fn a_view_of_networks_comes_whole_and_changes_by_what_is_named() {
     let mut next = update(11, vec![]);
     next.view = Some(ViewChange::whole(&view));
     assert_eq!(set.apply(next), Applied::Yes);
-    assert_eq!(set.view.as_ref(), Some(&view));
+    assert_eq!(set.view.as_deref(), Some(&view));
     let mut later = view.clone();
     later.peers.remove(&node(2));
     later.peers.insert(node(3), peer(3));
@@ -107,5 +107,5 @@ fn a_view_of_networks_comes_whole_and_changes_by_what_is_named() {
         next.view = change;
         assert_eq!(set.apply(next), Applied::Yes);
     }
-    assert_eq!(set.view, Some(later));
+    assert_eq!(set.view, Some(later.into()));
 }

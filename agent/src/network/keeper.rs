@@ -265,15 +265,44 @@ impl Work {
             if sights.is_none() {
                 sights = self.watch();
             }
+            let view = self.wished_view();
             let wait = self.round().await;
-            tokio::select! {
-                changed = self.wishes.changed() => if changed.is_err() {
-                    return;
-                },
-                sight = next(&mut sights) => self.take(sight, &mut sights),
-                () = tokio::time::sleep(wait) => {}
+            let due = Instant::now() + wait;
+            loop {
+                tokio::select! {
+                    changed = self.wishes.changed() => match changed {
+                        Ok(()) if self.acknowledge_if_unchanged(view.as_ref()) => continue,
+                        Ok(()) => {}
+                        Err(_) => return,
+                    },
+                    sight = next(&mut sights) => self.take(sight, &mut sights),
+                    () = tokio::time::sleep_until(due) => {}
+                }
+                break;
             }
         }
+    }
+
+    fn wished_view(&self) -> Option<Arc<View>> {
+        match &*self.wishes.borrow() {
+            Wish::Keep { view, .. } => Some(Arc::clone(view)),
+            Wish::Unknown | Wish::Clear => None,
+        }
+    }
+
+    /// Acknowledges a newer set whose view is the `applied` one. A round would find nothing to do, at a cost for every peer.
+    fn acknowledge_if_unchanged(&self, applied: Option<&Arc<View>>) -> bool {
+        let Wish::Keep { view, index } = self.wishes.borrow().clone() else {
+            return false;
+        };
+        applied.is_some_and(|applied| Arc::ptr_eq(applied, &view))
+            && self.kept.send_if_modified(|kept| {
+                let is_settled = kept.problems.is_empty() && kept.ports.is_empty();
+                if is_settled {
+                    (kept.applied, kept.held) = (index, index);
+                }
+                is_settled
+            })
     }
 
     fn watch(&mut self) -> Option<mpsc::UnboundedReceiver<Sight>> {

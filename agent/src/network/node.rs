@@ -18,7 +18,7 @@ use super::keeper::{Keeper, Kept, Pace, Wish};
 use super::kernel::Kernel;
 use super::mended::Mended;
 use super::probe::{Peers, Probes};
-use super::view::{Secrecy, narrowed};
+use super::view::{Secrecy, View, narrowed};
 use super::way_out::astray;
 use super::wireguard::{self, Means, Sealing};
 use crate::reconcile::{Local, takes_connections};
@@ -77,10 +77,19 @@ enum Shown {
     Nothing,
     Set {
         index: u64,
-        takes: BTreeSet<TaskId>,
-        tunnel_mtu: u32,
+        inputs: Inputs,
+        narrowed: Arc<View>,
     },
     Clear,
+}
+
+/// Everything that the kernel's desired state is computed from.
+#[derive(PartialEq, Eq)]
+struct Inputs {
+    view: Arc<View>,
+    /// The endpoints of this node that take connections.
+    takes: BTreeSet<TaskId>,
+    tunnel_mtu: u32,
 }
 
 impl NodeNetwork {
@@ -137,32 +146,55 @@ impl NodeNetwork {
         let Some(view) = &local.assignments.view else {
             return;
         };
-        let shown = Shown::Set {
-            index: local.assignments.index.index,
-            takes: takes(local),
+        let index = local.assignments.index.index;
+        let mut takes = takes(local);
+        takes.retain(|task| view.endpoints.contains_key(task));
+        let inputs = Inputs {
+            view: Arc::clone(view),
+            takes,
             tunnel_mtu: self.kept.borrow().mtu,
         };
-        if self.shown == shown {
-            return;
-        }
-        let Shown::Set {
+        let narrowed = match &self.shown {
+            Shown::Set {
+                index: known,
+                inputs: same,
+                ..
+            } if *same == inputs && *known == index => return,
+            Shown::Set {
+                inputs: same,
+                narrowed,
+                ..
+            } if *same == inputs => Arc::clone(narrowed),
+            _ => self.publish(&inputs),
+        };
+        self.names.ask_for(own_resolvers(local));
+        self.keeper.wish(Wish::Keep {
+            view: Arc::clone(&narrowed),
             index,
+        });
+        self.shown = Shown::Set {
+            index,
+            inputs,
+            narrowed,
+        };
+    }
+
+    /// Narrows the view to the tasks that take connections, and passes it to the probes, DNS, firewall and WireGuard.
+    fn publish(
+        &mut self,
+        Inputs {
+            view,
             takes,
             tunnel_mtu,
-        } = &shown
-        else {
-            return;
-        };
+        }: &Inputs,
+    ) -> Arc<View> {
         self.probes.show(Peers::of(view, *tunnel_mtu));
         self.ipv4_only = self.ipv6.problem(view);
-        let view = self.ipv6.carried(narrowed(view, |task| takes.contains(&task)));
-        let view = Arc::new(view);
-        self.names.ask_for(own_resolvers(local));
+        let view = Arc::new(self.ipv6.carried(narrowed(view, |task| takes.contains(&task))));
         self.names.show(Arc::clone(&view));
         self.beside.show(&view);
         self.sealing.show(&view);
-        self.keeper.wish(Wish::Keep { view, index: *index });
-        self.shown = shown;
+        view
     }
 
     /// Nothing of a cluster stays in the kernel.
