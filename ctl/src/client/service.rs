@@ -4,7 +4,9 @@ use futures::{Stream, StreamExt as _};
 use shoal_proto::service::{Platform, Revision, ServiceSpec};
 use shoal_proto::update::Steering;
 use shoal_proto::wire;
+use tonic::{Code, Response};
 
+use super::Control;
 use super::rows::{
     Created, ServiceDetail, ServiceRow, TaskRow, created, read, read_some, service_row, task_row,
 };
@@ -271,6 +273,38 @@ impl Cluster {
         };
         let answer = self.call(request, async |c, r| c.list_tasks(r).await).await?;
         answer.tasks.into_iter().map(task_row).collect()
+    }
+
+    /// Lists tasks page by page, and keeps only what `keep` makes of each. Uses far less memory than [`Self::tasks`].
+    ///
+    /// # Errors
+    /// For an unknown filter, or when no manager answers.
+    pub async fn map_tasks<T>(
+        &mut self,
+        filters: Vec<String>,
+        keep: impl Fn(TaskRow) -> T,
+    ) -> anyhow::Result<Vec<T>> {
+        let request = wire::ListTasksRequest {
+            filters,
+            stale: self.freshness.is_stale(),
+        };
+        let convert = |row| task_row(row).map(&keep);
+        let list = async |control: &mut Control, request: wire::ListTasksRequest| {
+            let (metadata, mut pages, extensions) = match control.list_task_pages(request.clone()).await {
+                // A manager of 0.1.0 does not know the call.
+                Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+                    let whole = control.list_tasks(request).await?;
+                    return Ok(whole.map(|whole| whole.tasks.into_iter().map(convert).collect()));
+                }
+                response => response?.into_parts(),
+            };
+            let mut kept = Vec::new();
+            while let Some(page) = pages.message().await? {
+                kept.extend(page.tasks.into_iter().map(convert));
+            }
+            Ok(Response::from_parts(metadata, kept, extensions))
+        };
+        self.call(request, list).await?.into_iter().collect()
     }
 
     /// What tasks wrote, in the order of time: those of services, or single ones.

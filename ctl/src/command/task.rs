@@ -1,15 +1,16 @@
 //! Lists of tasks: `service ps`, `node ps`, `stack ps`.
 
-use std::cmp::Reverse;
+use std::cmp::Ordering;
 
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 use shoal_proto::service::SlotKey;
 use shoal_proto::task::TaskState;
 
 use crate::client::TaskRow;
 use crate::exit::Exit;
 use crate::progress::note;
+use crate::render::format::ListFormat;
 use crate::render::output::{Item, ListArgs, print_list};
 use crate::render::table::{cut, natural, since};
 use crate::render::{inspect, ports};
@@ -97,12 +98,34 @@ async fn print_tasks(
     no_trunc: bool,
 ) -> anyhow::Result<Exit> {
     list.filters.extend(filters);
-    let mut rows = session.cluster().await?.tasks(list.filters).await?;
-    // Slots in order, and in each the newest first: the rest is its history.
-    rows.sort_by(|a, b| {
-        let key = |row: &TaskRow| (slot_order(row), Reverse(row.task.id));
-        natural(&a.service, &b.service).then_with(|| key(a).cmp(&key(b)))
+    let has_data = !list.print.quiet && !matches!(list.print.format, ListFormat::Table);
+    let keep = |row: TaskRow| {
+        let item = Item {
+            id: row.task.id.to_string(),
+            cells: cells(&row, no_trunc),
+            data: if has_data { data(&row) } else { Value::Null },
+        };
+        let (number, node) = match row.task.plan.slot {
+            SlotKey::Number(number) => (number, String::new()),
+            SlotKey::Node(_) => (0, row.node),
+        };
+        (row.service, (number, node), item)
+    };
+    let mut rows = session.cluster().await?.map_tasks(list.filters, keep).await?;
+    // Slots in order, and in each the newest first: the rest is its history. Ids sort by age.
+    rows.sort_unstable_by(|(service, slot, item), (other_service, other_slot, other)| {
+        let by_service = if service == other_service {
+            Ordering::Equal
+        } else {
+            natural(service, other_service)
+        };
+        by_service.then_with(|| (slot, &other.id).cmp(&(other_slot, &item.id)))
     });
+    for slot in rows.chunk_by_mut(|one, next| (&one.0, &one.1) == (&next.0, &next.1)) {
+        for (_, _, older) in &mut slot[1..] {
+            older.cells[1].insert_str(0, " \\_ ");
+        }
+    }
     let head = [
         "ID",
         "NAME",
@@ -113,29 +136,16 @@ async fn print_tasks(
         "ERROR",
         "PORTS",
     ];
-    let mut items = Vec::new();
-    let mut before = None;
-    for row in &rows {
-        let slot = (row.task.plan.service, row.task.plan.slot);
-        let older = before.replace(slot) == Some(slot);
-        items.push(item(row, older, no_trunc));
-    }
-    print_list(&list.print, &head, items)?;
+    print_list(
+        &list.print,
+        &head,
+        rows.into_iter().map(|(_, _, item)| item).collect(),
+    )?;
     Ok(Exit::Done)
 }
 
-fn slot_order(row: &TaskRow) -> (u64, String) {
-    match row.task.plan.slot {
-        SlotKey::Number(number) => (number, String::new()),
-        SlotKey::Node(_) => (0, row.node.clone()),
-    }
-}
-
-fn item(row: &TaskRow, older: bool, no_trunc: bool) -> Item {
+fn cells(row: &TaskRow, no_trunc: bool) -> Vec<String> {
     let task = &row.task;
-    let id = task.id.to_string();
-    let (name, error) = (row.name(), error_of(row));
-    let published = ports::host(&row.host_ports, &task.status.host_ports);
     let shortened = |text: &str, max: usize| {
         if no_trunc { text.to_owned() } else { cut(text, max) }
     };
@@ -143,49 +153,42 @@ fn item(row: &TaskRow, older: bool, no_trunc: bool) -> Item {
         "" => task.status.state.to_string(),
         progress => shortened(progress, PROGRESS_CHARACTERS_MAX),
     };
-    Item {
-        id: id.clone(),
-        cells: vec![
-            if no_trunc { id.clone() } else { id[13..].to_owned() },
-            if older {
-                format!(" \\_ {name}")
-            } else {
-                name.clone()
-            },
-            row.image.clone(),
-            row.node.clone(),
-            task.plan.desired.to_string(),
-            match row.unknown_since {
-                Some(lost) => format!("unknown, was {} {}", task.status.state, since(lost)),
-                None => format!("{state} {}", since(task.status.since)),
-            },
-            if no_trunc {
-                error.clone()
-            } else {
-                cut(&error, ERROR_CHARACTERS_MAX)
-            },
-            published.clone(),
-        ],
-        data: json!({
-            "ID": id,
-            "Name": name,
-            "Service": row.service,
-            "Image": row.image,
-            "Node": row.node,
-            "DesiredState": task.plan.desired.to_string(),
-            "CurrentState": task.status.state.to_string(),
-            "Since": inspect::time(task.status.since),
-            "UnknownSince": row.unknown_since.map(inspect::time),
-            "Error": error,
-            "NotWaitedFor": row.unheard,
-            "Replaces": task.plan.replaces().map(|(t, why)| json!({"ID": t.to_string(), "Reason": why.to_string()})),
-            "Revision": row.revision,
-            "ExitCode": task.status.exit_code,
-            "ContainerID": task.status.container,
-            "Ports": published,
-            "AssignedGenericResources": inspect::things(&task.plan.given),
-        }),
-    }
+    vec![
+        task.id.text()[if no_trunc { 0 } else { 13 }..].to_owned(),
+        row.name(),
+        row.image.clone(),
+        row.node.clone(),
+        task.plan.desired.to_string(),
+        match row.unknown_since {
+            Some(lost) => format!("unknown, was {} {}", task.status.state, since(lost)),
+            None => format!("{state} {}", since(task.status.since)),
+        },
+        shortened(&error_of(row), ERROR_CHARACTERS_MAX),
+        ports::host(&row.host_ports, &task.status.host_ports),
+    ]
+}
+
+fn data(row: &TaskRow) -> Value {
+    let task = &row.task;
+    json!({
+        "ID": task.id.to_string(),
+        "Name": row.name(),
+        "Service": row.service,
+        "Image": row.image,
+        "Node": row.node,
+        "DesiredState": task.plan.desired.to_string(),
+        "CurrentState": task.status.state.to_string(),
+        "Since": inspect::time(task.status.since),
+        "UnknownSince": row.unknown_since.map(inspect::time),
+        "Error": error_of(row),
+        "NotWaitedFor": row.unheard,
+        "Replaces": task.plan.replaces().map(|(t, why)| json!({"ID": t.to_string(), "Reason": why.to_string()})),
+        "Revision": row.revision,
+        "ExitCode": task.status.exit_code,
+        "ContainerID": task.status.container,
+        "Ports": ports::host(&row.host_ports, &task.status.host_ports),
+        "AssignedGenericResources": inspect::things(&task.plan.given),
+    })
 }
 
 /// What went wrong. What a task is at stands beside it already; what is said of one that runs is what it lacks.

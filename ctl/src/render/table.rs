@@ -44,12 +44,12 @@ impl Table {
         let widths: Vec<usize> = (0..columns).map(width).collect();
         let mut out = String::new();
         for row in &self.rows {
-            let cells: Vec<String> = row
-                .iter()
-                .zip(&widths)
-                .map(|(cell, width)| format!("{cell:<width$}"))
-                .collect();
-            out.push_str(cells.join("   ").trim_end());
+            let start = out.len();
+            for (cell, width) in row.iter().zip(&widths) {
+                out.push_str(cell);
+                out.extend(std::iter::repeat_n(' ', width - cell.chars().count() + 3));
+            }
+            out.truncate(start + out[start..].trim_end().len());
             out.push('\n');
         }
         out

@@ -108,6 +108,7 @@ pub const TABLE: &[Row] = &[
     row("/shoal.v1.Control/ListSecrets", OPERATORS),
     row("/shoal.v1.Control/ListServices", OPERATORS),
     row("/shoal.v1.Control/ListStacks", OPERATORS),
+    row("/shoal.v1.Control/ListTaskPages", OPERATORS),
     row("/shoal.v1.Control/ListTasks", OPERATORS),
     row("/shoal.v1.Control/ListVolumes", OPERATORS),
     row("/shoal.v1.Control/LoginRegistry", OPERATORS),

@@ -18,6 +18,7 @@ impl Control for ControlService {
     type ExecStream = Answers<wire::ExecDown>;
     type BackupVolumeStream = Answers<wire::VolumePiece>;
     type BackupClusterStream = Answers<wire::BackupChunk>;
+    type ListTaskPagesStream = Answers<wire::ListTasksResponse>;
     type WatchStream = Answers<wire::WatchEvent>;
     type PullStackStream = Answers<wire::ImagePulled>;
 
@@ -142,6 +143,13 @@ impl Control for ControlService {
         request: Request<wire::GetRequest>,
     ) -> Answer<wire::ListRevisionsResponse> {
         service::revisions(&self.0, request).await
+    }
+
+    async fn list_task_pages(
+        &self,
+        request: Request<wire::ListTasksRequest>,
+    ) -> Answer<Self::ListTaskPagesStream> {
+        task::list_pages(&self.0, request).await
     }
 
     async fn list_tasks(&self, request: Request<wire::ListTasksRequest>) -> Answer<wire::ListTasksResponse> {

@@ -13,9 +13,9 @@ use shoal_proto::task::{DesiredState, Task};
 use shoal_proto::wire;
 use tonic::{Code, Request, Status};
 
-use super::{Answer, node};
+use super::{Answer, Answers, node};
 use crate::api::filters::Filters;
-use crate::api::read::Freshness;
+use crate::api::read::{Freshness, View};
 use crate::api::{Api, refs};
 
 const FILTERS: &[&str] = &[
@@ -29,6 +29,9 @@ const FILTERS: &[&str] = &[
     "up-to-date",
 ];
 
+/// Tasks in one page of a streamed list.
+const PAGE_TASKS: usize = 500;
+
 /// What the leader heard of tasks and does not store.
 pub(crate) type Progress = BTreeMap<TaskId, String>;
 
@@ -36,7 +39,37 @@ pub(super) async fn list(
     api: &Api,
     request: Request<wire::ListTasksRequest>,
 ) -> Answer<wire::ListTasksResponse> {
-    let asked = request.into_inner();
+    let (view, tasks) = select(api, request.into_inner()).await?;
+    Ok(view.answer(page(api, &view.state, &tasks)))
+}
+
+pub(super) async fn list_pages(
+    api: &Api,
+    request: Request<wire::ListTasksRequest>,
+) -> Answer<Answers<wire::ListTasksResponse>> {
+    let (view, tasks) = select(api, request.into_inner()).await?;
+    let (api, state) = (api.clone(), Arc::clone(&view.state));
+    let starts = (0..tasks.len()).step_by(PAGE_TASKS);
+    let pages = starts.map(move |start| {
+        Ok(page(
+            &api,
+            &state,
+            &tasks[start..tasks.len().min(start + PAGE_TASKS)],
+        ))
+    });
+    Ok(view.answer(Box::pin(futures::stream::iter(pages))))
+}
+
+fn page(api: &Api, state: &State, tasks: &[Arc<Task>]) -> wire::ListTasksResponse {
+    let heard = progress(api, tasks.iter().map(|task| task.id));
+    wire::ListTasksResponse {
+        tasks: tasks.iter().map(|task| row(state, task, &heard)).collect(),
+        index: state.index(),
+    }
+}
+
+/// The tasks that match the request's filters, with the state that they are from.
+async fn select(api: &Api, asked: wire::ListTasksRequest) -> Result<(View, Vec<Arc<Task>>), Status> {
     let filters = Filters::parse(&asked.filters, FILTERS)?;
     filters.only("up-to-date", &["true", "false"])?;
     filters.only(
@@ -49,12 +82,7 @@ pub(super) async fn list(
         .candidates(&view.state)
         .filter(|task| wanted.fits(&view.state, &filters, task))
         .collect();
-    let heard = progress(api, tasks.iter().map(|task| task.id));
-    let tasks = tasks.iter().map(|task| row(&view.state, task, &heard)).collect();
-    Ok(view.answer(wire::ListTasksResponse {
-        tasks,
-        index: view.index(),
-    }))
+    Ok((view, tasks))
 }
 
 pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer<wire::TaskDetail> {
