@@ -86,6 +86,17 @@ pub struct RunArgs {
     /// Also serve /metrics on this address, without authentication, such as 0.0.0.0:9601
     #[arg(long, env = "SHOAL_MANAGER_METRICS", value_name = "ADDR:PORT")]
     pub metrics_listen: Option<SocketAddr>,
+    /// Open connections that one address may have. Each agent needs two, so raise it for many nodes behind one NAT
+    #[arg(
+        long,
+        env = "SHOAL_CONNECTIONS_PER_ADDRESS",
+        default_value = "512",
+        value_name = "COUNT"
+    )]
+    pub connections_per_address: std::num::NonZeroUsize,
+    /// Joins and certificate renewals per second. One address gets a tenth of them
+    #[arg(long, env = "SHOAL_JOIN_RATE", default_value_t = 10, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    pub join_rate: u32,
 }
 
 /// Founding a cluster.

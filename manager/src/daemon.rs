@@ -18,7 +18,7 @@ use shoal_daemon::order::{
 use shoal_daemon::program::{Exit, Fatal, notify_ready};
 use shoal_daemon::socket::Socket;
 use shoal_proto::identity::{
-    CallTableLayer, Credentials, Identity, Members, Membership, SignedAt, Standing, with_port,
+    AcceptLimits, CallTableLayer, Credentials, Identity, Members, Membership, SignedAt, Standing, with_port,
 };
 use shoal_proto::unlock_key::UnlockKey;
 use tokio::sync::watch;
@@ -427,6 +427,11 @@ impl Daemon {
     ) -> Result<Manager, StartError> {
         let config = ManagerConfig {
             listen: self.args.listen,
+            join_rate: self.args.join_rate,
+            limits: AcceptLimits {
+                per_address: self.args.connections_per_address.get(),
+                ..AcceptLimits::default()
+            },
             state_dir: self.args.state_dir(),
             home: self.home.clone(),
             socket: self.socket.clone(),

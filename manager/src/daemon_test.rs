@@ -31,6 +31,8 @@ fn args(place: &TempDir) -> RunArgs {
     let machine_id_file = place.path().join("machine-id");
     std::fs::write(&machine_id_file, place.path().display().to_string()).unwrap();
     RunArgs {
+        connections_per_address: 512.try_into().unwrap(),
+        join_rate: 10,
         listen: free_address(),
         advertise: None,
         host: HostArgs {

@@ -76,6 +76,8 @@ impl House {
     ) -> Self {
         let config = ManagerConfig {
             listen: address,
+            join_rate: 10,
+            limits: Default::default(),
             state_dir: place.path().join("manager"),
             home: home.clone(),
             socket: Socket::bind(&place.path().join("manager.sock")).unwrap(),

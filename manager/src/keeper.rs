@@ -24,6 +24,8 @@ use crate::raft::{MembershipError, RaftHandle};
 
 /// Between two looks when nothing changes: blobs and tokens end by time.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
+/// A pass visits every node and stack, so a burst of writes gets one pass in this time.
+const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// After something that did not come through.
 const RETRY: Duration = Duration::from_secs(1);
 /// A token past its time is remembered for so long, so that whoever uses it is told that it is too late.
@@ -60,6 +62,7 @@ pub async fn run(
             }
         };
         last.clear();
+        tokio::time::sleep(MIN_INTERVAL).await;
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(pause) => {}
@@ -71,8 +74,11 @@ pub async fn run(
 /// Does what is due. What cannot be done now, such as a demotion without a quorum, holds up nothing else.
 async fn look(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let mut failed = Vec::new();
+    // The group may hold one whose join was cut off before its node was written.
+    let members = raft.members();
     for node in state.nodes() {
-        failed.extend(look_at_node(leader, raft, state, node).await.err());
+        let member = members.of_node(&node.id.text()).map(|member| member.raft_id);
+        failed.extend(look_at_node(leader, raft, state, node, member).await.err());
     }
     if !state.is_paused() {
         failed.extend(follow_stacks(leader, raft, state).await.err());
@@ -90,10 +96,8 @@ async fn look_at_node(
     raft: &RaftHandle,
     state: &State,
     node: &Arc<Node>,
+    member: Option<u64>,
 ) -> Result<(), String> {
-    // The group may hold one whose join was cut off before its node was written.
-    let members = raft.members();
-    let member = members.of_node(&node.id.to_string()).map(|member| member.raft_id);
     let number = node
         .plan
         .manager

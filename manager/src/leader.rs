@@ -4,7 +4,7 @@
 //! clock alone.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use shoal_core::dispatcher::seen::Seen;
 use shoal_core::state::{EncodeError, Group, Proposal, State};
@@ -25,6 +25,11 @@ const CHUNK_CHANGES_MAX: usize = 250;
 const CHUNK_GROUPS_MIN: usize = 1;
 /// After a step that was not decided, or not accepted.
 const RETRY: Duration = Duration::from_millis(500);
+/// See [`rest_after`].
+const SLOW_STEP: Duration = Duration::from_millis(5);
+const REST_MAX: Duration = Duration::from_millis(250);
+/// Pruning visits every node, so it is not done in every step.
+const PRUNE_INTERVAL_MS: u64 = 5_000;
 /// Longest sleep: a step that was forgotten is made up for.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
@@ -34,6 +39,8 @@ struct Term {
     number: u64,
     clock: ClusterClock,
     seen: Seen,
+    /// When `seen` was last cleared of deleted nodes and tasks.
+    pruned_at: Timestamp,
 }
 
 /// The leadership of this manager, for whoever feeds it or reads its time.
@@ -109,7 +116,12 @@ impl LeaderHandle {
     fn begin(&self, number: u64) {
         let clock = ClusterClock::start(self.0.machine.state().newest_time());
         let seen = Seen::new(clock.now());
-        *self.lock() = Some(Term { number, clock, seen });
+        *self.lock() = Some(Term {
+            number,
+            pruned_at: clock.now(),
+            clock,
+            seen,
+        });
         self.0.leads.send_replace(Some(number));
     }
 
@@ -122,8 +134,12 @@ impl LeaderHandle {
     fn look(&self, state: &State) -> Option<(Seen, Timestamp)> {
         let mut term = self.lock();
         let term = term.as_mut()?;
-        term.seen.forget_gone(state);
-        Some((term.seen.clone(), term.clock.now()))
+        let now = term.clock.now();
+        if term.pruned_at + PRUNE_INTERVAL_MS <= now {
+            term.seen.forget_gone(state);
+            term.pruned_at = now;
+        }
+        Some((term.seen.clone(), now))
     }
 
     fn is_term(&self, number: u64) -> bool {
@@ -174,6 +190,7 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, decider: &m
         let voters = raft.members().voters.into_iter();
         let unreachable = voters.filter(|voter| !raft.is_reachable(voter.raft_id));
         seen.set_unreachable_managers(unreachable.filter_map(|voter| voter.node.parse().ok()).collect());
+        let began = Instant::now();
         let step = match decider.step(raft, state, seen, now).await {
             Ok(step) => step,
             Err(error) => {
@@ -185,6 +202,7 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, decider: &m
         };
         log_notes(&step);
         if step.groups.is_empty() {
+            rest_after(began.elapsed()).await;
             wait(handle, &mut applied, &step).await;
             continue;
         }
@@ -193,6 +211,14 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, decider: &m
             decider.forget();
             tokio::time::sleep(RETRY).await;
         }
+    }
+}
+
+/// Limits steps that decide nothing to a fifth of a core. Each batch of reports makes a step read its whole service, so for a
+/// large service they would otherwise follow each other without a break.
+async fn rest_after(step: Duration) {
+    if step >= SLOW_STEP {
+        tokio::time::sleep((step * 4).min(REST_MAX)).await;
     }
 }
 

@@ -122,15 +122,11 @@ impl Machine for StateMachine {
 
     fn snapshot(&self) -> Frozen {
         let state = self.state();
-        Box::new(move || {
-            state
-                .to_snapshot()
-                .expect("a state that was applied can be encoded")
-        })
+        Box::new(move |out| state.write_snapshot(out).map_err(std::io::Error::other))
     }
 
-    fn restore(&self, bytes: &[u8]) -> Result<(), MachineError> {
-        let state = State::from_snapshot(bytes).map_err(|error| MachineError(with_causes(&error)))?;
+    fn restore(&self, snapshot: &mut dyn std::io::Read) -> Result<(), MachineError> {
+        let state = State::read_snapshot(snapshot).map_err(|error| MachineError(with_causes(&error)))?;
         let index = state.index();
         *self.ring() = Ring::after(&state, WATCH_EVENTS_MAX);
         self.state.store(Arc::new(state));
@@ -197,7 +193,9 @@ mod tests {
     fn a_restored_machine_is_the_same_and_asks_watchers_to_look_anew() {
         let (first, second) = (StateMachine::new(), StateMachine::new());
         first.apply(5, &network("one")).unwrap();
-        second.restore(&first.snapshot()()).unwrap();
+        let mut bytes = Vec::new();
+        first.snapshot()(&mut bytes).unwrap();
+        second.restore(&mut bytes.as_slice()).unwrap();
         assert_eq!(first.state(), second.state());
         assert_eq!(second.since(3, &Interest::default()), Since::Resync { newest: 5 });
     }

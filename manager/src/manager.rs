@@ -55,6 +55,10 @@ const KEEP_ALIVE: Duration = Duration::from_secs(10);
 pub struct ManagerConfig {
     /// Where others connect.
     pub listen: SocketAddr,
+    /// The limits on those connections.
+    pub limits: AcceptLimits,
+    /// Certificate requests per second.
+    pub join_rate: u32,
     /// The log's directory.
     pub state_dir: PathBuf,
     /// The identity folder.
@@ -147,7 +151,13 @@ impl Manager {
         log.alone = recovery::ordered(&config.state_dir).map_err(StartError::Recovery)?;
         let recovers = log.alone.is_some();
         let raft = raft::start(log, machine.clone(), Arc::new(peers.clone())).await?;
-        let ca = CaService::new(identity, raft.clone(), machine.clone(), peers.clone());
+        let ca = CaService::new(
+            identity,
+            raft.clone(),
+            machine.clone(),
+            peers.clone(),
+            config.join_rate,
+        );
         let mut manager = Self {
             identity,
             live,
@@ -207,7 +217,7 @@ impl Manager {
         ));
         let routes = Routes::new(self.ca.clone().into_server()).add_service(api.control());
 
-        let limits = AcceptLimits::default();
+        let limits = self.config.limits;
         let closed = stop.clone().cancelled_owned();
         let incoming = accept(listener, &self.live, limits, watchman(), closed);
         let among_hosts = routes

@@ -307,9 +307,10 @@ impl World {
             return;
         };
         let state = &self.managers[lead.manager].state;
-        let news = News::of(&applied.events);
+        let batches = [std::sync::Arc::new(applied.events.clone().into())];
         let mut updates = Vec::new();
         for (agent, session) in &mut lead.sessions {
+            let news = News::of(&batches, &session.set.view);
             let difference = session.set.follow(state, news.as_ref());
             if !difference.is_empty() {
                 updates.push((*agent, convert::increment(difference)));

@@ -12,7 +12,7 @@ use shoal_proto::task::{Task, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 use crate::allocator::overlay;
-use crate::dispatcher::liveness;
+use crate::dispatcher::liveness::LivenessCache;
 use crate::dispatcher::seen::Seen;
 use crate::ids::IdSource;
 use crate::orchestrator::draft::Draft;
@@ -28,6 +28,7 @@ use crate::step::Step;
 pub struct Leader {
     ids: IdSource,
     looked_at: State,
+    liveness: LivenessCache,
     services: BTreeSet<ServiceId>,
     /// Whether anything happened to a task that has a node, or was to.
     has_news: bool,
@@ -113,6 +114,7 @@ impl Leader {
         Self {
             ids,
             looked_at: State::default(),
+            liveness: LivenessCache::default(),
             services: BTreeSet::new(),
             has_news: false,
             stale: BTreeSet::new(),
@@ -138,7 +140,7 @@ impl Leader {
     pub fn step(&mut self, state: &State, seen: &Seen, now: Timestamp) -> Step {
         self.notice(state);
         self.wake(now);
-        let mut step = liveness::decide(state, seen, now);
+        let mut step = self.liveness.decide(state, seen, now);
         if !step.groups.is_empty() {
             // What follows from it is decided on the state in which it is true.
             step.wake_by(now);

@@ -55,8 +55,14 @@ impl std::fmt::Debug for CaService {
 impl CaService {
     /// The service of one manager.
     #[must_use]
-    pub fn new(identity: Identity, raft: RaftHandle, machine: Arc<StateMachine>, peers: Peers) -> Self {
-        let limit = RateLimit::new(Instant::now());
+    pub fn new(
+        identity: Identity,
+        raft: RaftHandle,
+        machine: Arc<StateMachine>,
+        peers: Peers,
+        join_rate: u32,
+    ) -> Self {
+        let limit = RateLimit::new(join_rate, Instant::now());
         let ids = Mutex::new(IdSource::from_entropy(rand::random()));
         Self {
             inner: Arc::new(Inner {

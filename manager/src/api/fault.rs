@@ -101,7 +101,7 @@ pub(crate) fn encode(error: &EncodeError) -> Status {
     match error {
         EncodeError::Limit(limit) => Status::resource_exhausted(limit.to_string()),
         EncodeError::Content(level::EncodeError::Level(addition)) => self::level(addition),
-        EncodeError::Content(_) => Status::internal(error.to_string()),
+        EncodeError::Content(_) | EncodeError::Io(_) => Status::internal(error.to_string()),
     }
 }
 

@@ -492,7 +492,7 @@ fn a_renewal_records_a_new_key_and_changes_nothing_for_the_old_one() {
 #[test]
 fn one_source_runs_dry_before_the_cluster_does_and_recovers() {
     let start = Instant::now();
-    let limit = RateLimit::new(start);
+    let limit = RateLimit::new(10, start);
     let source = Some("10.0.0.1".parse().unwrap());
     let admitted = (0..100).filter(|_| limit.take(source, start).is_ok()).count();
     assert_eq!(admitted, 30);

@@ -54,12 +54,12 @@ impl Machine for Ledger {
 
     fn snapshot(&self) -> Frozen {
         let entries = self.entries.lock().unwrap().clone();
-        Box::new(move || serde_json::to_vec(&entries).unwrap())
+        Box::new(move |out| Ok(serde_json::to_writer(out, &entries)?))
     }
 
-    fn restore(&self, bytes: &[u8]) -> Result<(), MachineError> {
+    fn restore(&self, snapshot: &mut dyn std::io::Read) -> Result<(), MachineError> {
         *self.entries.lock().unwrap() =
-            serde_json::from_slice(bytes).map_err(|e| MachineError(e.to_string()))?;
+            serde_json::from_reader(snapshot).map_err(|e| MachineError(e.to_string()))?;
         Ok(())
     }
 

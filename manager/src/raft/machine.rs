@@ -3,9 +3,10 @@
 //! The room knows nothing of what an entry means: it hands the bytes to a `Machine`, in order, exactly once per index.
 
 use std::fmt;
+use std::io::{self, Read, Write};
 
-/// Encodes what was cloned. Runs on a thread of its own, off the path of entries.
-pub type Frozen = Box<dyn FnOnce() -> Vec<u8> + Send>;
+/// Encodes what was cloned into a writer. Runs on a thread of its own, off the path of entries.
+pub type Frozen = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// What the log drives. Deterministic: the same entries in the same order give the same state and the same answers on
 /// every manager. All calls but `snapshot`'s closure come from one task, in the order of the log.
@@ -18,7 +19,7 @@ pub trait Machine: Send + Sync + 'static {
     fn snapshot(&self) -> Frozen;
 
     /// Replaces everything by what such a closure encoded, on this manager or another.
-    fn restore(&self, bytes: &[u8]) -> Result<(), MachineError>;
+    fn restore(&self, snapshot: &mut dyn Read) -> Result<(), MachineError>;
 
     /// The highest level this program understands. Announced to the other managers.
     fn level(&self) -> u32;

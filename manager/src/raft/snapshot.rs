@@ -1,7 +1,8 @@
 //! Sealed snapshot files: written beside, synced, renamed; the newest two are kept.
 //!
-//! A file is read and written piece by piece; whole states are in memory only where the machine itself needs them.
+//! A file is read and written piece by piece, so an encoded state is never in memory as a whole.
 
+use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -160,19 +161,33 @@ impl Snapshots {
     }
 
     fn write_anew(&self, stored: &Stored) -> io::Result<()> {
-        let bytes = self.read_all(stored)?;
-        fs::rename(self.write_all(&stored.meta, &bytes)?.path, &stored.path)?;
+        let copy = self.write_with(&stored.meta, |out| {
+            io::copy(&mut self.read(stored)?, out).map(drop)
+        })?;
+        fs::rename(copy.path, &stored.path)?;
         sync_dir_of(&stored.path)
     }
 
     /// A whole snapshot, synced. It is not kept yet.
     pub(crate) fn write_all(&self, meta: &SnapshotMeta, bytes: &[u8]) -> io::Result<Stored> {
-        let mut writing = self.create(meta.clone())?;
-        if let Err(error) = writing.write(bytes) {
-            writing.abandon();
-            return Err(error);
+        self.write_with(meta, |out| out.write_all(bytes))
+    }
+
+    /// As [`Self::write_all`], with the bytes that `encode` writes.
+    pub(crate) fn write_with(
+        &self,
+        meta: &SnapshotMeta,
+        encode: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<Stored> {
+        let mut sink = Sink {
+            writing: self.create(meta.clone())?,
+            failure: None,
+        };
+        if let Err(error) = encode(&mut sink) {
+            sink.writing.abandon();
+            return Err(sink.failure.unwrap_or(error));
         }
-        writing.finish()
+        sink.writing.finish()
     }
 
     /// Opens a snapshot for reading.
@@ -183,12 +198,10 @@ impl Snapshots {
     }
 
     /// All of a snapshot.
+    #[cfg(test)]
     pub(crate) fn read_all(&self, stored: &Stored) -> io::Result<Vec<u8>> {
-        let mut reading = self.read(stored)?;
-        let mut out = Vec::with_capacity(stored.size_bytes as usize);
-        while let Some(piece) = reading.next_piece()? {
-            out.extend_from_slice(&piece);
-        }
+        let mut out = Vec::new();
+        self.read(stored)?.read_to_end(&mut out)?;
         Ok(out)
     }
 
@@ -251,6 +264,7 @@ impl Snapshots {
             sealer: self.sealer.clone(),
             pieces: 0,
             ended: false,
+            unread: VecDeque::new(),
         };
         let position = reading
             .open(&context("head", 0))
@@ -326,12 +340,42 @@ impl Writing {
     }
 }
 
+/// Keeps the file's own error. Encoders wrap it, which would hide that the disk is full.
+struct Sink {
+    writing: Writing,
+    failure: Option<io::Error>,
+}
+
+impl Write for Sink {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let written = self.writing.write(data);
+        written
+            .map(|()| data.len())
+            .map_err(|error| self.failure.insert(error).kind().into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// A snapshot that is being read.
 pub(crate) struct Reading {
     input: BufReader<File>,
     sealer: Arc<Sealer>,
     pieces: u64,
     ended: bool,
+    /// The rest of the current piece.
+    unread: VecDeque<u8>,
+}
+
+impl Read for Reading {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.unread.is_empty() {
+            self.unread = self.next_piece()?.unwrap_or_default().into();
+        }
+        self.unread.read(out)
+    }
 }
 
 impl Reading {

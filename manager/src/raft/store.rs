@@ -108,14 +108,16 @@ impl RaftSnapshotBuilder<Types> for Builder {
             .take()
             .ok_or_else(|| io::Error::other("a builder builds once"))?;
         let (snapshots, disk, meta) = (self.snapshots.clone(), self.disk.clone(), self.meta.clone());
+        let newest = self.newest.lock().expect("no holder of this lock panics").clone();
+        let expected_bytes = newest.map_or(0, |newest| newest.size_bytes);
         let stored = tokio::task::spawn_blocking(move || {
-            let bytes = frozen();
-            disk.look(bytes.len() as u64);
-            match write_kept(&snapshots, &meta, &bytes) {
+            let write = || snapshots.keep(&snapshots.write_with(&meta, &frozen)?);
+            disk.look(expected_bytes);
+            match write() {
                 // The reserve is there for exactly this: a snapshot lets the log shrink.
                 Err(e) if is_no_space(&e) => {
                     disk.ran_out();
-                    write_kept(&snapshots, &meta, &bytes)
+                    write()
                 }
                 other => other,
             }
@@ -128,10 +130,6 @@ impl RaftSnapshotBuilder<Types> for Builder {
             snapshot: stored,
         })
     }
-}
-
-fn write_kept(snapshots: &Snapshots, meta: &SnapshotMeta, bytes: &[u8]) -> io::Result<Stored> {
-    snapshots.keep(&snapshots.write_all(meta, bytes)?)
 }
 
 /// Records `stored` unless a later snapshot is known. A build runs in the background and can finish after the leader's
@@ -188,9 +186,8 @@ impl RaftStateMachine<Types> for MachineStore {
         let kept = tokio::task::spawn_blocking(move || {
             // On disk first: the log before it is dropped as soon as this returns.
             let kept = snapshots.keep(&stored)?;
-            let bytes = snapshots.read_all(&kept)?;
             machine
-                .restore(&bytes)
+                .restore(&mut snapshots.read(&kept)?)
                 .map_err(|e| io::Error::other(format!("snapshot {}: {e}", kept.path.display())))?;
             Ok::<_, io::Error>(kept)
         })

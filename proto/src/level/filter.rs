@@ -36,7 +36,7 @@ pub enum EncodeError {
 /// # Errors
 /// When the value uses a field or variant of a higher level.
 pub fn encode(
-    out: &mut Vec<u8>,
+    out: &mut impl std::io::Write,
     level: u32,
     layout: Layout,
     value: &impl Serialize,

@@ -1,6 +1,8 @@
 //! Whether a node is ready, down, or has a silent Engine. Decided from heartbeats by the leader's monotonic
 //! time; only the transition is replicated. A new leader grants every node a fresh deadline.
 
+use std::sync::Arc;
+
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::id::NodeId;
 use shoal_proto::node::{HOST_SHUTDOWN, Node, NodeDescription, NodeState, NodeStatus};
@@ -63,23 +65,84 @@ pub fn arrival(node: &Node, arrival: Arrival, now: Timestamp) -> (u64, Change) {
 /// What became of every node, and when the next could be down.
 #[must_use]
 pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> Step {
-    let spec = state.cluster_spec();
     let mut step = Step::default();
-    // Both are in the order of ids. Every step looks at every node, and to find each took longer than to judge it.
+    // Both are sorted by id, and a merge is faster than a lookup for each node.
     let mut heard = seen.nodes().peekable();
     for node in state.nodes() {
         while heard.next_if(|(id, _)| *id < node.id).is_some() {}
-        let own = heard.next_if(|(id, _)| *id == node.id);
-        let verdict = match own {
-            Some((_, own)) => judge_heard(node, own, spec, now),
-            None => judge_unheard(node, seen, spec, now),
+        let own = heard.next_if(|(id, _)| *id == node.id).map(|(_, own)| own);
+        record(&mut step, node, judge(node, own, (state, seen, now)), now);
+    }
+    step
+}
+
+/// Decides as [`decide`] does, but visits the ready nodes only when one of them can have changed.
+#[derive(Debug, Default)]
+pub struct LivenessCache(Option<Scan>);
+
+/// A visit to every node that changed none of them.
+#[derive(Debug)]
+struct Scan {
+    state: State,
+    revision: (Timestamp, u64),
+    /// The earliest deadline.
+    due: Option<Timestamp>,
+    /// A heartbeat can change these.
+    not_ready: Vec<Arc<Node>>,
+}
+
+impl LivenessCache {
+    /// The changes of node states, and when to decide again.
+    pub fn decide(&mut self, state: &State, seen: &Seen, now: Timestamp) -> Step {
+        let still_holds = |scan: &&mut Scan| {
+            scan.revision == seen.revision()
+                && scan.due.is_none_or(|due| now < due)
+                && state.cluster_spec() == scan.state.cluster_spec()
+                && state.nodes_since(&scan.state).next().is_none()
         };
-        if let Some(at) = verdict.look_again {
-            step.wake_by(at);
+        if let Some(scan) = self.0.as_mut().filter(still_holds) {
+            scan.state = state.clone();
+            let mut step = Step {
+                wake_at: scan.due,
+                ..Step::default()
+            };
+            for node in &scan.not_ready {
+                record(
+                    &mut step,
+                    node,
+                    judge(node, seen.node(node.id), (state, seen, now)),
+                    now,
+                );
+            }
+            return step;
         }
-        if verdict.state == node.status.state {
-            continue;
-        }
+        let step = decide(state, seen, now);
+        self.0 = step.groups.is_empty().then(|| Scan {
+            state: state.clone(),
+            revision: seen.revision(),
+            due: step.wake_at,
+            not_ready: state
+                .nodes()
+                .filter(|node| node.status.state != NodeState::Ready)
+                .cloned()
+                .collect(),
+        });
+        step
+    }
+}
+
+fn judge(node: &Node, heard: Option<&SeenNode>, (state, seen, now): (&State, &Seen, Timestamp)) -> Verdict {
+    match heard {
+        Some(heard) => judge_heard(node, heard, state.cluster_spec(), now),
+        None => judge_unheard(node, seen, state.cluster_spec(), now),
+    }
+}
+
+fn record(step: &mut Step, node: &Node, verdict: Verdict, now: Timestamp) {
+    if let Some(at) = verdict.look_again {
+        step.wake_by(at);
+    }
+    if verdict.state != node.status.state {
         let mut status = node.status.clone();
         (status.state, status.since, status.reason) = (verdict.state, now, verdict.reason);
         let mut group = Group::new();
@@ -89,7 +152,6 @@ pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> Step {
         });
         step.push(group);
     }
-    step
 }
 
 /// What a node is, why, and when that could change by time alone.
@@ -130,7 +192,7 @@ fn judge_heard(node: &Node, heard: &SeenNode, spec: &ClusterSpec, now: Timestamp
     }
     let words = format!(
         "the engine of node {} has not answered for {}",
-        node.id,
+        node.name(),
         seconds(spec.engine_grace_ms)
     );
     let reason = Some(Reason::Other(words));
@@ -172,7 +234,7 @@ fn stays(node: &Node, look_again: Option<Timestamp>) -> Verdict {
 }
 
 fn down(node: &Node, silence_ms: u64) -> Verdict {
-    let words = format!("no heartbeat of node {} for {}", node.id, seconds(silence_ms));
+    let words = format!("no heartbeat of node {} for {}", node.name(), seconds(silence_ms));
     Verdict {
         state: NodeState::Down,
         reason: Some(Reason::Other(words)),

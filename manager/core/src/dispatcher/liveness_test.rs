@@ -5,7 +5,7 @@ use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::node::{NodeDescription, NodeState};
 use shoal_proto::time::Timestamp;
 
-use super::{Arrival, arrival, decide, heard_and_ready, silence_max_ms};
+use super::{Arrival, LivenessCache, arrival, decide, heard_and_ready, silence_max_ms};
 use crate::dispatcher::seen::{EngineVoice, Seen};
 use crate::fixture::Fixture;
 use crate::state::Change;
@@ -87,6 +87,14 @@ fn a_new_leader_grants_every_node_a_fresh_and_longer_deadline() {
     );
     fixture.now = deadline;
     assert_eq!(look(&mut fixture, &seen, node), (NodeState::Down, None));
+}
+
+#[test]
+fn a_host_whose_manager_is_silent_too_gets_only_the_usual_deadline() {
+    let (mut fixture, node, mut seen) = one_node();
+    seen.set_unreachable_managers(vec![node]);
+    fixture.now = fixture.now + silence_max_ms(fixture.state.cluster_spec());
+    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
 }
 
 #[test]
@@ -217,5 +225,29 @@ proptest! {
         let nodes = fixture.state.nodes();
         let states: BTreeMap<NodeId, NodeState> = nodes.map(|node| (node.id, node.status.state)).collect();
         prop_assert_eq!(states, expected);
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_cache_decides_as_a_visit_to_every_node_does(steps in prop::collection::vec((0..7_u8, 0..3_usize, 0..4_000_u64), 1..60)) {
+        let mut fixture = Fixture::new();
+        let nodes = [(); 3].map(|()| (fixture.node(), session(&mut fixture)));
+        let (mut seen, mut cache) = (Seen::new(fixture.now), LivenessCache::default());
+        for (kind, node, ms) in steps {
+            let ((node, session), now) = (nodes[node], fixture.now);
+            match kind {
+                0 => seen.session_opened(node, session, 1, now),
+                1 => drop(seen.heartbeat(node, session, 0, now)),
+                2 => drop(seen.told_period(node, session, ms)),
+                3 => drop(seen.engine(node, session, if ms % 2 == 0 { EngineVoice::Silent } else { EngineVoice::Answering }, now)),
+                4 => seen.set_unreachable_managers(vec![node]),
+                _ => fixture.now = now + ms,
+            }
+            let (cached, full) = (cache.decide(&fixture.state, &seen, fixture.now), decide(&fixture.state, &seen, fixture.now));
+            prop_assert_eq!(&cached.groups, &full.groups);
+            prop_assert!(full.wake_at.is_none_or(|due| cached.wake_at.is_some_and(|at| at <= due)));
+            fixture.groups(full.groups);
+        }
     }
 }

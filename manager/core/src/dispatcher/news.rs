@@ -1,12 +1,14 @@
-//! What events mean to the nodes. It looks at no state and knows no node: whoever follows for several asks once.
+//! Sorts the events that concern one node by their effect on its assignments. Reads no state.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
+use shoal_proto::view::View;
 
 use super::view::is_told_apart;
 use crate::orchestrator::slot::is_open;
-use crate::state::{Event, Object};
+use crate::state::{Batch, Event, Object};
 
 /// What lies between two states, sorted by whom it concerns.
 #[derive(Debug, Default)]
@@ -24,11 +26,11 @@ pub struct News<'e> {
 }
 
 impl<'e> News<'e> {
-    /// Sorts events. None where they change what all nodes are told: whoever follows looks at everything anew.
+    /// Sorts the events that concern the node with this view. `None` if its whole set must be recomputed.
     #[must_use]
-    pub fn of(events: impl IntoIterator<Item = &'e Event>) -> Option<Self> {
+    pub fn of(batches: &'e [Arc<Batch>], view: &View) -> Option<Self> {
         let mut news = Self::default();
-        for event in events {
+        for event in batches.iter().flat_map(|batch| batch.concerning(view)) {
             match event.object() {
                 Object::Cluster(_) | Object::Registry(_) => return None,
                 Object::Task(task) => {

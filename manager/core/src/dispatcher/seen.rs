@@ -4,8 +4,7 @@
 //! Only three things may be decided from it: ready or down, a progress deadline, and "all have acknowledged".
 //! What is missing here means: wait.
 
-use std::collections::BTreeMap;
-
+use imbl::OrdMap;
 use shoal_proto::id::{NodeId, SessionId, TaskId};
 use shoal_proto::task::TaskState;
 use shoal_proto::time::Timestamp;
@@ -17,9 +16,11 @@ use crate::state::State;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seen {
     led_since: Timestamp,
-    nodes: BTreeMap<NodeId, SeenNode>,
-    tasks: BTreeMap<TaskId, Progress>,
+    nodes: OrdMap<NodeId, SeenNode>,
+    tasks: OrdMap<TaskId, Progress>,
     unreachable_managers: Vec<NodeId>,
+    /// See [`Seen::revision`].
+    changes: u64,
 }
 
 /// What was heard of one node.
@@ -95,15 +96,23 @@ impl Seen {
     pub fn new(now: Timestamp) -> Self {
         Self {
             led_since: now,
-            nodes: BTreeMap::new(),
-            tasks: BTreeMap::new(),
+            nodes: OrdMap::new(),
+            tasks: OrdMap::new(),
             unreachable_managers: Vec::new(),
+            changes: 0,
         }
     }
 
     /// Records the nodes whose manager does not respond to Raft.
     pub fn set_unreachable_managers(&mut self, nodes: Vec<NodeId>) {
+        self.changes += u64::from(self.unreachable_managers != nodes);
         self.unreachable_managers = nodes;
+    }
+
+    /// Changes whenever a ready node's deadline may have moved forward. A heartbeat only postpones it, and changes nothing here.
+    #[must_use]
+    pub fn revision(&self) -> (Timestamp, u64) {
+        (self.led_since, self.changes)
     }
 
     /// Whether the manager on a node does not respond to Raft.
@@ -150,6 +159,7 @@ impl Seen {
             period_ms: None,
         };
         self.nodes.insert(node, seen);
+        self.changes += 1;
     }
 
     /// A session ended. The node is not down for that: it has its deadline to come back.
@@ -182,7 +192,8 @@ impl Seen {
     /// # Errors
     /// When the session is not the node's newest.
     pub fn told_period(&mut self, node: NodeId, session: SessionId, period_ms: u64) -> Result<(), SeenError> {
-        self.current(node, session)?.period_ms = Some(period_ms);
+        let before = self.current(node, session)?.period_ms.replace(period_ms);
+        self.changes += u64::from(before != Some(period_ms));
         Ok(())
     }
 
@@ -202,6 +213,7 @@ impl Seen {
             EngineVoice::Answering => None,
             EngineVoice::Silent => seen.engine_silent_since.or(Some(now)),
         };
+        self.changes += 1;
         Ok(())
     }
 
@@ -211,6 +223,7 @@ impl Seen {
     /// When the session is not the node's newest.
     pub fn host_shutdown(&mut self, node: NodeId, session: SessionId) -> Result<(), SeenError> {
         self.current(node, session)?.shutting_down = true;
+        self.changes += 1;
         Ok(())
     }
 
@@ -254,13 +267,13 @@ impl Seen {
 
     /// Forgets nodes and tasks that the state no longer has, and progress of tasks that ended.
     pub fn forget_gone(&mut self, state: &State) {
-        // Both are in the order of ids: to find each node took longer than all the rest.
+        // Both are sorted by id, and a merge is faster than a lookup for each node.
         let mut known = state.nodes().map(|node| node.id).peekable();
-        self.nodes.retain(|id, _| {
+        remove_unless(&mut self.nodes, |id, _| {
             while known.next_if(|known| known < id).is_some() {}
             known.next_if_eq(id).is_some()
         });
-        self.tasks.retain(|id, progress| {
+        remove_unless(&mut self.tasks, |id, progress| {
             state
                 .task(*id)
                 .is_some_and(|task| !task.status.state.is_terminal() && task.plan.node == Some(progress.node))
@@ -272,6 +285,17 @@ impl Seen {
             Some(seen) if seen.session == session => Ok(seen),
             _ => Err(SeenError::Stale { node, session }),
         }
+    }
+}
+
+fn remove_unless<K: Ord + Copy, V: Clone>(map: &mut OrdMap<K, V>, mut stays: impl FnMut(&K, &V) -> bool) {
+    let gone: Vec<K> = map
+        .iter()
+        .filter(|(key, value)| !stays(key, value))
+        .map(|(key, _)| *key)
+        .collect();
+    for key in gone {
+        map.remove(&key);
     }
 }
 

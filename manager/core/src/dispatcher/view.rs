@@ -4,6 +4,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::network::{Network, ingress_network, way_out};
@@ -36,7 +37,7 @@ pub fn view_for(state: &State, node: NodeId) -> View {
             continue;
         };
         let seen = sight.service(service);
-        for task in state.tasks_of_service(id) {
+        for task in sight.tasks_in_reach(id, !seen.ports.is_empty()) {
             let endpoint = sight.endpoint(task, &seen);
             view.endpoints
                 .extend(endpoint.map(|endpoint| (task.id, endpoint)));
@@ -187,8 +188,26 @@ impl<'a> Sight<'a> {
             let own = task.plan.node == Some(self.node);
             is_open(task) && (own || on.any(|(network, _)| self.is_named_on(*network)))
         };
-        let mut tasks = self.state.tasks_of_service(service.id);
-        publishes || self.is_to_be_named(service) || tasks.any(|task| here(task))
+        publishes
+            || self.is_to_be_named(service)
+            || self.tasks_in_reach(service.id, false).any(|task| here(task))
+    }
+
+    /// The tasks of a service that can be in the view. Without a published port or a shared network these are only the node's
+    /// own, which spares every node a pass over a large service.
+    fn tasks_in_reach(
+        &self,
+        service: ServiceId,
+        publishes: bool,
+    ) -> Box<dyn Iterator<Item = &'a Arc<Task>> + 'a> {
+        if publishes || self.carried().iter().any(|network| self.is_named_on(*network)) {
+            return Box::new(self.state.tasks_of_service(service));
+        }
+        Box::new(
+            self.state
+                .tasks_on_node(self.node)
+                .filter(move |task| task.plan.service == service),
+        )
     }
 
     /// Networks on which tasks and services are known by name.

@@ -126,9 +126,11 @@ fn follow_service(
 ) {
     let found = sight.state.service(id).filter(|service| sight.sees(service));
     let service = found.map(|service| sight.service(service));
-    let publishes = |service: Option<&shoal_proto::view::Service>| service.map(|of| of.ports.is_empty());
-    if publishes(view.services.get(&id)) != publishes(service.as_ref()) {
-        tasks.extend(sight.state.tasks_of_service(id).map(|task| task.id));
+    let publishes = |service: Option<&shoal_proto::view::Service>| service.map(|of| !of.ports.is_empty());
+    let (before, after) = (publishes(view.services.get(&id)), publishes(service.as_ref()));
+    if before != after {
+        let reachable = sight.tasks_in_reach(id, before == Some(true) || after == Some(true));
+        tasks.extend(reachable.map(|task| task.id));
     }
     set(&mut view.services, &mut change.services, id, service);
 }

@@ -262,7 +262,8 @@ fn a_view_that_follows_is_the_view_computed_anew() {
 /// Lets a set follow to a state. It says and asks what one that is made anew does.
 fn follows(set: &mut AssignmentSet, state: &State, events: &[Event], at: &str) {
     let (before, anew) = (set.clone(), assignments_for(state, set.view.node));
-    let difference = set.follow(state, News::of(events).as_ref());
+    let batches = [std::sync::Arc::new(events.to_vec().into())];
+    let difference = set.follow(state, News::of(&batches, &set.view).as_ref());
     assert_eq!(difference, Difference::between(&before, &anew), "{at}");
     assert_eq!(set.tasks, anew.tasks, "{at}");
     assert!(Difference::between(set, &anew).is_empty(), "{at}");

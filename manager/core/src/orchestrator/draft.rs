@@ -23,8 +23,16 @@ use crate::ids::IdSource;
 use crate::scheduler::Nodes;
 use crate::state::{ObjectKey, State};
 
-/// Objects one step changes at most; what is left comes in the next, which follows at once.
+/// Objects that one step changes at most, unless a large service raises it: see [`step_budget`]. The next step
+/// follows at once.
 pub const STEP_OBJECTS_MAX: usize = 500;
+
+/// The objects that one step may change in a service with so many `tasks`. Every step reads all of those tasks, so a fixed
+/// budget would make scaling quadratic.
+#[must_use]
+pub fn step_budget(tasks: usize) -> usize {
+    STEP_OBJECTS_MAX.max(tasks / 2)
+}
 
 /// What a step has decided so far.
 #[derive(Debug)]
@@ -63,6 +71,8 @@ pub struct Draft<'a> {
     /// What services wait for, found out once in a step.
     waits: RefCell<BTreeMap<ServiceId, Option<Reason>>>,
     wake_at: Option<Timestamp>,
+    /// Objects that this step may change.
+    pub(super) budget: usize,
 }
 
 /// A task to be made.
@@ -109,13 +119,19 @@ impl<'a> Draft<'a> {
             stopped: Vec::new(),
             waits: RefCell::default(),
             wake_at: None,
+            budget: STEP_OBJECTS_MAX,
         }
     }
 
     /// Whether this step has decided enough.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.tasks.len() + self.slots.len() + self.deleted.len() >= STEP_OBJECTS_MAX
+        self.tasks.len() + self.slots.len() + self.deleted.len() >= self.budget
+    }
+
+    /// Raises this step's budget to that of a service with so many `tasks`.
+    pub fn grow_budget(&mut self, tasks: usize) {
+        self.budget = self.budget.max(step_budget(tasks));
     }
 
     /// Asks for a look no later than `at`.

@@ -112,8 +112,12 @@ fn gives_up(state: &State, task: &Task) -> Option<(TaskId, Timestamp)> {
 /// Whether a task runs, as far as its node can be asked.
 #[must_use]
 pub fn runs(state: &State, task: &Task) -> bool {
-    let node = task.plan.node.and_then(|node| state.node(node));
-    task.status.state == TaskState::Running && node.is_some_and(|node| !is_lost(node))
+    let node = task
+        .plan
+        .node
+        .filter(|_| task.status.state == TaskState::Running)
+        .and_then(|node| state.node(node));
+    node.is_some_and(|node| !is_lost(node))
 }
 
 /// Since when the state of an unfinished task is unknown, because its node is down.

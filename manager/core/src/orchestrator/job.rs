@@ -14,11 +14,11 @@ use shoal_proto::task::{DesiredState, Task, TaskState};
 use shoal_proto::time::Timestamp;
 
 use super::act::Actor;
-use super::draft::Draft;
+use super::draft::{Draft, step_budget};
 use super::scope::{Scope, Standing};
 use super::slot::{Facts, stop_limit_ms};
 use super::update::Plan;
-use super::{CREATE_MAX, Roster, Surplus, dismiss, restart};
+use super::{Roster, Surplus, dismiss, restart};
 use crate::scheduler::filter;
 use crate::state::State;
 
@@ -166,8 +166,9 @@ fn numbered(stages: &BTreeMap<SlotKey, Stage>, total: u64, at_once: u64, needles
     let fresh = fresh.take(room.saturating_sub(count(Stage::Stopping)));
     let mut create: Vec<SlotKey> = in_turn.chain(fresh).copied().collect();
     create.sort_unstable();
-    let more = create.len() > CREATE_MAX;
-    create.truncate(CREATE_MAX);
+    let budget = step_budget(stages.len());
+    let more = create.len() > budget;
+    create.truncate(budget);
     let gone = stages
         .keys()
         .filter(|key| !kept.contains(key) && free.binary_search(key).is_err());

@@ -39,9 +39,6 @@ use slot::Facts;
 
 use crate::state::{ObjectKey, State};
 
-/// Slots of one service that one step fills at most.
-pub const CREATE_MAX: usize = 500;
-
 /// How often a removed service checks whether its dependents have stopped.
 const DEPENDENTS_POLL_MS: u64 = 250;
 
@@ -73,6 +70,7 @@ enum Surplus {
 pub fn reconcile(draft: &mut Draft<'_>, id: ServiceId) {
     let state = draft.state;
     let tasks = slot::tasks_by_slot(state, id);
+    draft.grow_budget(tasks.len());
     let kept = match state.service(id) {
         Some(service) if service.removed_at.is_none() => reconcile_live(draft, state, service, &tasks),
         _ => {

@@ -40,14 +40,14 @@ pub(super) fn roster(
     let missing = wanted - kept.len();
     let kept: BTreeSet<SlotKey> = kept.into_iter().collect();
     let free = (1_u64..).map(SlotKey::Number).filter(|key| !kept.contains(key));
-    let create = free.take(missing.min(super::CREATE_MAX)).collect();
+    let create = free.take(missing.min(draft.budget)).collect();
     let surplus = slots.keys().copied().filter(|key| !kept.contains(key));
     let surplus = surplus.map(|key| (key, Surplus::ScaledDown)).collect();
     Roster {
         kept,
         create,
         surplus,
-        more: missing > super::CREATE_MAX,
+        more: missing > draft.budget,
     }
 }
 
@@ -71,7 +71,7 @@ fn most_worth(scope: &Scope<'_>, slots: &BTreeMap<SlotKey, Facts<'_>>, kept: Vec
     let mut copies: BTreeMap<NodeId, u64> = BTreeMap::new();
     let mut ranked: Vec<(Worth, u64, SlotKey)> = Vec::new();
     let mut order = kept;
-    order.sort_by_key(|key| (slots.get(key).map(|facts| worth(scope, facts)), *key));
+    order.sort_by_cached_key(|key| (slots.get(key).map(|facts| worth(scope, facts)), *key));
     for key in order {
         let Some(facts) = slots.get(&key) else {
             continue;

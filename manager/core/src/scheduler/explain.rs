@@ -28,16 +28,21 @@ pub fn no_suitable_node<'v>(
 /// Counts obstacles of one kind together.
 #[must_use]
 pub fn tally(obstacles: impl Iterator<Item = Obstacle>) -> Vec<(Obstacle, u32)> {
+    tally_counted(obstacles.map(|obstacle| (obstacle, 1)))
+}
+
+/// As [`tally`], for obstacles that each stand for a number of nodes.
+pub(super) fn tally_counted(obstacles: impl Iterator<Item = (Obstacle, u32)>) -> Vec<(Obstacle, u32)> {
     let mut kinds: BTreeMap<(u8, String), (Obstacle, u32)> = BTreeMap::new();
-    for obstacle in obstacles {
+    for (obstacle, count) in obstacles {
         match kinds.entry(kind(&obstacle)) {
             Entry::Occupied(mut known) => {
                 let (kept, nodes) = known.get_mut();
-                *nodes += 1;
+                *nodes += count;
                 keep_nearer(kept, obstacle);
             }
             Entry::Vacant(new) => {
-                new.insert((obstacle, 1));
+                new.insert((obstacle, count));
             }
         }
     }

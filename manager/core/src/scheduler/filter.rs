@@ -212,6 +212,13 @@ impl<'a> Request<'a> {
         shape
     }
 
+    /// Whether a constraint can tell apart nodes that are otherwise alike, as one on the hostname does.
+    pub(super) fn singles_out(&self) -> bool {
+        self.constraints
+            .iter()
+            .any(|(parsed, _)| parsed.as_ref().is_ok_and(|constraint| constraint.singles_out()))
+    }
+
     /// Whether the task suits nodes like this one, as far as they are alike: constraints that may tell them apart are
     /// left out.
     #[must_use]

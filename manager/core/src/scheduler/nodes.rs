@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use shoal_proto::id::NodeId;
+use shoal_proto::reason::Reason;
 use shoal_proto::task::Task;
 
-use super::filter::Request;
+use super::explain;
+use super::filter::{Binding, Request};
 use super::node_view::NodeView;
 use super::rows::{Rows, Seat};
 use crate::state::State;
@@ -20,6 +22,8 @@ pub struct Nodes {
     /// By the numbers of the nodes.
     views: Vec<Seated>,
     rows: Rows,
+    /// The nodes that take no tasks, and so are in no row.
+    unavailable: BTreeSet<NodeId>,
     /// Numbers of the shapes that were asked for.
     shapes: BTreeMap<Shape, usize>,
     /// By the numbers of the shapes.
@@ -72,12 +76,13 @@ impl Nodes {
             self.renumber(|other| other + usize::from(other >= number));
         }
         let seat = self.rows.insert(number, &view);
+        self.unavailable.extend(seat.is_none().then(|| view.id()));
         self.ids.insert(number, view.id());
         self.views.insert(number, Seated { view, seat });
     }
 
     fn remove(&mut self, number: usize) {
-        self.ids.remove(number);
+        self.unavailable.remove(&self.ids.remove(number));
         if let Some(seat) = self.views.remove(number).seat {
             self.rows.remove(seat);
         }
@@ -147,6 +152,8 @@ impl Nodes {
                 self.rows.remove(seat);
             }
             *seat = self.rows.insert(number, view);
+            self.unavailable.remove(&node);
+            self.unavailable.extend(seat.is_none().then_some(node));
         } else if let Some(seat) = seat {
             self.rows.count(seat, view);
         }
@@ -174,6 +181,21 @@ impl Nodes {
     /// Remembers what was found out meanwhile.
     pub fn keep_suits(&mut self, (shape, suits): (usize, Suits)) {
         self.suits[shape] = suits;
+    }
+
+    /// Why no node takes a task that is bound to no volume. Equals [`explain::no_suitable_node`], but visits only one node of a
+    /// row whose nodes all have the same obstacle.
+    #[must_use]
+    pub fn explain(&self, request: &Request<'_>) -> Reason {
+        if request.singles_out() {
+            return explain::no_suitable_node(request, &Binding::Free, None, self.iter());
+        }
+        let (shared, mut others) = self.rows.summarise(request, |node| &self.views[node].view);
+        others.sort_unstable();
+        let others = others.into_iter().map(|node| &self.views[node].view);
+        let views = others.chain(self.unavailable.iter().filter_map(|node| self.get(*node)));
+        let single = views.filter_map(|view| Some((request.obstacle(view, &Binding::Free, None)?, 1)));
+        Reason::NoSuitableNode(explain::tally_counted(shared.into_iter().chain(single)))
     }
 
     /// Of the nodes that `takes` accepts for a task of this request, the one with the fewest tasks. It is asked of no

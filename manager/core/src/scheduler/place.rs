@@ -111,9 +111,7 @@ impl<'r, 'd> Round<'r, 'd> {
             match self.find(&task, &binding, heir) {
                 Some(place) => self.settle(task, place),
                 None if asks_alike && has_choice(&task) => {
-                    let reason = explained.get_or_insert_with(|| {
-                        explain::no_suitable_node(&self.request, &binding, None, self.nodes.iter())
-                    });
+                    let reason = explained.get_or_insert_with(|| self.nodes.explain(&self.request));
                     wait(self.draft, &task, reason.clone());
                 }
                 None => {
@@ -187,6 +185,10 @@ impl<'r, 'd> Round<'r, 'd> {
         if needs_no_tree && let Some(node) = self.emptiest(binding) {
             return Some(node);
         }
+        if needs_no_tree && *binding == Binding::Free && !self.fits_anywhere() {
+            // Growing a tree would visit every node.
+            self.tree = Some(Tree::default());
+        }
         let (request, nodes, whose) = (&self.request, &*self.nodes, self.whose);
         let mut fits = |node: NodeId| {
             nodes
@@ -227,6 +229,13 @@ impl<'r, 'd> Round<'r, 'd> {
             takes
         };
         self.nodes.emptiest(request, suits, &mut takes)
+    }
+
+    fn fits_anywhere(&mut self) -> bool {
+        let request = &self.request;
+        let (_, suits) = self.suits.get_or_insert_with(|| self.nodes.lend_suits(request));
+        let mut takes = |view: &NodeView| request.obstacle(view, &Binding::Free, None).is_none();
+        self.nodes.emptiest(request, suits, &mut takes).is_some()
     }
 
     /// A task has its place once it has an address on each of its networks.

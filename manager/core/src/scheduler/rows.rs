@@ -3,12 +3,14 @@
 //! An order and nothing else: what is passed over, the filters would have refused.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::OnceLock;
 
 use shoal_proto::node::{Node, Role};
+use shoal_proto::reason::Obstacle;
 use shoal_proto::resources::Resources;
 
-use super::filter::availability;
-use super::node_view::NodeView;
+use super::filter::{Binding, Request, availability};
+use super::node_view::{Demand, NodeView};
 
 /// By how many tasks are wanted there, then by the number of the node: both in one, to be compared at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +29,7 @@ struct Kind {
     arch: String,
     engine_labels: BTreeMap<String, String>,
     plugins: Vec<String>,
+    level: u32,
 }
 
 /// How many bits it takes to write an amount: who asks for more bits than are free has no room.
@@ -45,6 +48,13 @@ struct Row {
     free: Bits,
 }
 
+/// The positions in a row of the nodes with the most free CPU and the most free memory.
+#[derive(Debug, Clone, Copy)]
+struct Roomiest {
+    cpu: usize,
+    memory: usize,
+}
+
 /// Where a node is found.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Seat {
@@ -61,6 +71,8 @@ pub(super) struct Rows {
     numbers: BTreeMap<(usize, Bits), usize>,
     /// By their numbers, with what is free on each node.
     rows: Vec<Queue<Resources>>,
+    /// By the same numbers. Computed on demand, and cleared when the row changes.
+    roomiest: Vec<OnceLock<Roomiest>>,
     /// The first place of each row.
     heads: Queue<Row>,
 }
@@ -109,6 +121,7 @@ impl Kind {
             arch: known.arch.clone(),
             engine_labels: known.engine_labels.clone(),
             plugins: known.plugins.clone(),
+            level: known.level,
         })
     }
 }
@@ -175,12 +188,14 @@ impl Rows {
     fn row(&mut self, kind: usize, free: Bits) -> Row {
         let number = *self.numbers.entry((kind, free)).or_insert_with(|| {
             self.rows.push(Queue::default());
+            self.roomiest.push(OnceLock::new());
             self.rows.len() - 1
         });
         Row { number, kind, free }
     }
 
     fn edit(&mut self, row: Row, edit: impl FnOnce(&mut Queue<Resources>)) {
+        self.roomiest[row.number].take();
         let places = &mut self.rows[row.number];
         let was = places.first();
         edit(places);
@@ -195,6 +210,64 @@ impl Rows {
             Some(head) => self.heads.insert(head, row),
             // All nodes may have passed through it.
             None => places.0.shrink_to_fit(),
+        }
+    }
+
+    /// Splits the nodes into obstacles that whole rows share, each with its number of nodes, and the nodes of all other rows.
+    /// The request must have no constraint that singles out a node.
+    pub(super) fn summarise<'v>(
+        &self,
+        request: &Request<'_>,
+        view: impl Fn(usize) -> &'v NodeView,
+    ) -> (Vec<(Obstacle, u32)>, Vec<usize>) {
+        let (mut shared, mut others) = (Vec::new(), Vec::new());
+        for (head, row) in &self.heads.0 {
+            let places = &self.rows[row.number].0;
+            let obstacle = request.suitability(&view(head.node()).node);
+            match obstacle.or_else(|| self.shortage(*row, request, &view)) {
+                Some(obstacle) => shared.push((obstacle, places.len() as u32)),
+                None => others.extend(places.iter().map(|(place, _)| place.node())),
+            }
+        }
+        (shared, others)
+    }
+
+    /// The smallest shortage in a row, if all of its nodes lack CPU, or all have the CPU and lack memory.
+    fn shortage<'v>(
+        &self,
+        row: Row,
+        request: &Request<'_>,
+        view: impl Fn(usize) -> &'v NodeView,
+    ) -> Option<Obstacle> {
+        let places = &self.rows[row.number].0;
+        let view = |at: usize| view(places[at].0.node());
+        let roomiest = self.roomiest[row.number].get_or_init(|| {
+            // Unlike the free amounts, a shortfall also orders overcommitted nodes.
+            let resources = Resources {
+                nano_cpus: u64::MAX / 2,
+                memory_bytes: u64::MAX / 2,
+                pids: 0,
+            };
+            let huge = Demand {
+                resources,
+                ..Demand::default()
+            };
+            let least = |amount: fn(Resources) -> u64| {
+                (0..places.len())
+                    .min_by_key(|at| amount(view(*at).shortfall(&huge, None)))
+                    .unwrap_or_default()
+            };
+            Roomiest {
+                cpu: least(|missing| missing.nano_cpus),
+                memory: least(|missing| missing.memory_bytes),
+            }
+        });
+        let obstacle = |at: usize| request.obstacle(view(at), &Binding::Free, None);
+        let asked = Bits::of(request.demand.resources).cpu;
+        if asked == 0 || asked < row.free.cpu {
+            obstacle(roomiest.memory).filter(|obstacle| matches!(obstacle, Obstacle::Memory { .. }))
+        } else {
+            obstacle(roomiest.cpu).filter(|obstacle| matches!(obstacle, Obstacle::Cpu { .. }))
         }
     }
 

@@ -33,7 +33,7 @@ impl Whose {
 }
 
 /// The nodes as a tree: one level per preference, the best node first in each leaf.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Tree {
     root: Vertex,
 }

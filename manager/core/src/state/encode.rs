@@ -3,6 +3,8 @@
 //! The content has exactly the fields of its level (see [`shoal_proto::level`]), and newer fields decode as their default. An
 //! unknown field, variant, format or level is an error, and is never dropped.
 
+use std::io::{self, Read, Write};
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use shoal_proto::level::{self, Layout};
@@ -22,11 +24,22 @@ pub enum EncodeError {
     /// The content needs a higher level, or the encoder failed.
     #[error(transparent)]
     Content(#[from] level::EncodeError),
+    /// The writer failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
 
 /// Why bytes could not be read. A manager that meets one stops rather than go on with half of it.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
+    /// The reader failed.
+    #[error("cannot read the {what}")]
+    Io {
+        /// `snapshot` or `proposal`.
+        what: &'static str,
+        /// The reader's error.
+        source: io::Error,
+    },
     /// Not even a header.
     #[error("{what} has {found} bytes: a header of {HEADER_BYTES} is missing")]
     Short {
@@ -128,21 +141,38 @@ impl Proposal {
 /// A header and the content.
 pub(super) fn encode(level: u32, content: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
     let mut bytes = Vec::with_capacity(256);
-    bytes.extend_from_slice(&FORMAT.to_be_bytes());
-    bytes.extend_from_slice(&level.to_be_bytes());
-    level::encode(&mut bytes, level, Layout::Positional, content)?;
+    encode_to(&mut bytes, level, content)?;
     Ok(bytes)
 }
 
+pub(super) fn encode_to(
+    out: &mut impl Write,
+    level: u32,
+    content: &impl Serialize,
+) -> Result<(), EncodeError> {
+    out.write_all(&FORMAT.to_be_bytes())?;
+    out.write_all(&level.to_be_bytes())?;
+    Ok(level::encode(out, level, Layout::Positional, content)?)
+}
+
 /// The level in the header, and the content.
-pub(super) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<(u32, T), DecodeError> {
-    let short = || DecodeError::Short {
-        what,
-        found: bytes.len(),
-    };
-    let (format, rest) = bytes.split_first_chunk::<2>().ok_or_else(short)?;
-    let (level, mut rest) = rest.split_first_chunk::<4>().ok_or_else(short)?;
-    let (format, level) = (u16::from_be_bytes(*format), u32::from_be_bytes(*level));
+pub(super) fn decode<T: DeserializeOwned>(
+    what: &'static str,
+    mut input: impl Read,
+) -> Result<(u32, T), DecodeError> {
+    let unreadable = |source| DecodeError::Io { what, source };
+    let mut header = Vec::with_capacity(HEADER_BYTES);
+    input
+        .by_ref()
+        .take(HEADER_BYTES as u64)
+        .read_to_end(&mut header)
+        .map_err(unreadable)?;
+    let [high, low, level @ ..] =
+        <[u8; HEADER_BYTES]>::try_from(header).map_err(|header| DecodeError::Short {
+            what,
+            found: header.len(),
+        })?;
+    let (format, level) = (u16::from_be_bytes([high, low]), u32::from_be_bytes(level));
     if format != FORMAT {
         return Err(DecodeError::Format {
             what,
@@ -163,8 +193,8 @@ pub(super) fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> R
         level,
         source,
     };
-    let content = rmp_serde::decode::from_read(&mut rest).map_err(unknown)?;
-    if !rest.is_empty() {
+    let content = rmp_serde::decode::from_read(&mut input).map_err(unknown)?;
+    if input.read(&mut [0]).map_err(unreadable)? > 0 {
         return Err(unknown(rmp_serde::decode::Error::LengthMismatch(0)));
     }
     Ok((level, content))

@@ -57,7 +57,7 @@ fn a_field_that_this_build_does_not_know_is_an_error_with_format_and_level() {
         kind: NewKind::First,
         later: None,
     };
-    let error = decode::<Old>("thing", &encode(1, &newer).unwrap()).unwrap_err();
+    let error = decode::<Old>("thing", encode(1, &newer).unwrap().as_slice()).unwrap_err();
     assert_eq!(
         error.to_string(),
         "thing of format 1 and level 1 holds what this build does not know"
@@ -69,7 +69,7 @@ fn a_kind_that_this_build_does_not_know_is_an_error() {
     let newer = (1, NewKind::Second(3));
     let bytes = encode(1, &newer).unwrap();
     assert!(matches!(
-        decode::<Old>("thing", &bytes),
+        decode::<Old>("thing", bytes.as_slice()),
         Err(DecodeError::Unknown { .. })
     ));
 }
@@ -80,7 +80,7 @@ fn a_field_that_an_older_build_did_not_write_takes_its_default() {
         a: 1,
         kind: OldKind::First,
     };
-    let (_, newer) = decode::<New>("thing", &encode(1, &older).unwrap()).unwrap();
+    let (_, newer) = decode::<New>("thing", encode(1, &older).unwrap().as_slice()).unwrap();
     assert_eq!(
         newer,
         New {

@@ -4,6 +4,7 @@
 mod address;
 mod answer;
 mod apply;
+mod batch;
 pub mod blob;
 mod change;
 mod conflict;
@@ -44,6 +45,7 @@ use shoal_proto::volume::Volume;
 use answer::Answers;
 pub use answer::{Answer, Effect, GroupResult, Written};
 pub use apply::Applied;
+pub use batch::Batch;
 use blob::Blob;
 pub use change::{Change, FORMAT, Group, Guard, Proposal};
 pub use conflict::Conflict;

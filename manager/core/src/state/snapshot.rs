@@ -14,7 +14,7 @@ use super::State;
 use super::answer::Answer;
 use super::answer::GroupResult;
 use super::blob::Blob;
-use super::encode::{DecodeError, EncodeError, decode, encode};
+use super::encode::{DecodeError, EncodeError, decode, encode_to};
 use super::event::Event;
 use super::object::Object;
 
@@ -38,6 +38,16 @@ impl State {
     /// # Errors
     /// When the encoder refuses, which only a defect can cause.
     pub fn to_snapshot(&self) -> Result<Vec<u8>, EncodeError> {
+        let mut bytes = Vec::new();
+        self.write_snapshot(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// As [`Self::to_snapshot`], without a copy of the state in memory.
+    ///
+    /// # Errors
+    /// When the writer fails, or the encoder refuses.
+    pub fn write_snapshot(&self, mut out: impl std::io::Write) -> Result<(), EncodeError> {
         let snapshot = Snapshot {
             index: self.index,
             newest_time: self.newest_time,
@@ -54,7 +64,7 @@ impl State {
                 .map(|(request, answer)| (request, answer.clone()))
                 .collect(),
         };
-        encode(self.level(), &snapshot)
+        encode_to(&mut out, self.level(), &snapshot)
     }
 
     /// Reads a whole state.
@@ -62,7 +72,15 @@ impl State {
     /// # Errors
     /// When it was written by a newer build, or holds anything this one does not know.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (_, snapshot): (u32, Snapshot) = decode("snapshot", bytes)?;
+        Self::read_snapshot(bytes)
+    }
+
+    /// As [`Self::from_snapshot`], from a reader.
+    ///
+    /// # Errors
+    /// Also when the reader fails.
+    pub fn read_snapshot(input: impl std::io::Read) -> Result<Self, DecodeError> {
+        let (_, snapshot): (u32, Snapshot) = decode("snapshot", input)?;
         let mut state = Self {
             index: snapshot.index,
             newest_time: snapshot.newest_time,

@@ -8,9 +8,9 @@ use shoal_proto::id::{NodeId, ServiceId, StackId};
 use shoal_proto::object::Kind;
 use shoal_proto::time::Timestamp;
 
-use super::State;
 use super::event::Event;
 use super::object::Object;
+use super::{Batch, State};
 
 /// The newest events of one manager.
 #[derive(Debug, Clone)]
@@ -20,7 +20,7 @@ pub struct Ring {
     /// Everything up to here is gone from the ring.
     forgotten: u64,
     newest: u64,
-    entries: VecDeque<(u64, Arc<[Event]>)>,
+    entries: VecDeque<(u64, Arc<Batch>)>,
     /// The time of each of `entries`.
     times: VecDeque<Timestamp>,
     /// The time of the entry at `forgotten`.
@@ -28,7 +28,7 @@ pub struct Ring {
 }
 
 /// What several entries changed, in order. Shared by all who ask: to copy it for each of many nodes takes long.
-pub type Entries = Vec<Arc<[Event]>>;
+pub type Entries = Vec<Arc<Batch>>;
 
 /// What happened since an index.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl Ring {
         self.newest = index;
         if !events.is_empty() {
             self.events += events.len();
-            self.entries.push_back((index, events.into()));
+            self.entries.push_back((index, Arc::new(events.into())));
             self.times.push_back(at);
         }
         while self.events > self.events_max {
@@ -153,7 +153,7 @@ impl Ring {
     }
 
     /// Entries with events after `index`; none where the ring does not reach back that far, or the index lies ahead.
-    fn entries_since(&self, index: u64) -> Option<impl Iterator<Item = &(u64, Arc<[Event]>)>> {
+    fn entries_since(&self, index: u64) -> Option<impl Iterator<Item = &(u64, Arc<Batch>)>> {
         let reaches = (self.forgotten..=self.newest).contains(&index);
         let first = self.entries.partition_point(|(at, _)| *at <= index);
         reaches.then(|| self.entries.range(first..))

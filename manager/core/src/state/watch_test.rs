@@ -72,8 +72,8 @@ fn those_who_ask_for_everything_share_it() {
     assert_eq!((upto, entries.len()), (first + 3, 2));
     let (_, again) = ring.all_since(first + 2).unwrap();
     assert!(again.len() == 1 && Arc::ptr_eq(&again[0], &entries[1]));
-    assert_eq!(ring.all_since(first), None, "it is forgotten");
-    assert_eq!(ring.all_since(upto + 1), None, "it lies ahead");
+    assert!(ring.all_since(first).is_none(), "it is forgotten");
+    assert!(ring.all_since(upto + 1).is_none(), "it lies ahead");
 }
 
 #[test]

@@ -8,12 +8,13 @@ use shoal_core::dispatcher::assignment::{AssignmentSet, assignments_for};
 use shoal_core::dispatcher::liveness::silence_max_ms;
 use shoal_core::dispatcher::news::News;
 use shoal_core::dispatcher::seen::Seen;
-use shoal_core::state::{Event, Object, State};
+use shoal_core::state::{Batch, Event, Object, State};
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NodeId, SessionId};
 use shoal_proto::identity::{Caller, Role};
 use shoal_proto::wire::{self, session_down::Message};
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -29,6 +30,10 @@ use crate::ca::rotation;
 const DOWN_MAX: usize = 16;
 /// How long a new leader may take to be known, when this one ends.
 const REDIRECT_WAIT: Duration = Duration::from_millis(1_500);
+
+/// Updates per second of all sessions together, until the interval reaches its maximum.
+const FOLLOWS_PER_S: f64 = 1_000.0;
+const FOLLOW_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 type Out = mpsc::Sender<Result<wire::SessionDown, Status>>;
 
@@ -93,6 +98,22 @@ async fn ended(leads: &mut watch::Receiver<Option<u64>>, term: Option<u64>) {
     let _changed = leads.wait_for(|now| *now != term).await;
 }
 
+/// The least time between two updates of one session. Every log entry wakes every session, so the interval grows with their
+/// number. A busy cluster then sends each agent fewer and larger messages, and an idle one still sends at once.
+fn follow_interval(sessions: usize) -> Duration {
+    Duration::from_secs_f64(sessions as f64 / FOLLOWS_PER_S).min(FOLLOW_INTERVAL_MAX)
+}
+
+async fn changed_from(
+    not_before: Instant,
+    applied: &mut watch::Receiver<u64>,
+) -> Result<(), watch::error::RecvError> {
+    if Instant::now() < not_before {
+        tokio::time::sleep_until(not_before).await;
+    }
+    applied.changed().await
+}
+
 /// The place of a node among the sessions, given back when this goes.
 struct Held {
     api: Api,
@@ -147,14 +168,10 @@ enum End {
     Refused(Status),
 }
 
-fn events_of(entries: &[Arc<[Event]>]) -> impl Iterator<Item = &Event> {
-    entries.iter().flat_map(|events| events.iter())
-}
-
 /// Whether a node came, changed or went, or the cluster changed, as far as anybody knows.
-fn touches_members(entries: Option<&[Arc<[Event]>]>) -> bool {
+fn touches_members(entries: Option<&[Arc<Batch>]>) -> bool {
     let counts = |event: &Event| matches!(event.object(), Object::Node(_) | Object::Cluster(_));
-    entries.is_none_or(|entries| events_of(entries).any(counts))
+    entries.is_none_or(|entries| entries.iter().flat_map(|batch| batch.general()).any(counts))
 }
 
 struct Session {
@@ -269,11 +286,15 @@ impl Session {
         let term = self.term;
         // What was applied since the first set was made is looked at now.
         applied.mark_changed();
+        let mut not_before = Instant::now();
         loop {
             let done = tokio::select! {
                 up = from.message() => self.take(up).await,
-                changed = applied.changed() => match changed {
-                    Ok(()) => self.follow().await,
+                changed = changed_from(not_before, &mut applied) => match changed {
+                    Ok(()) => {
+                        not_before = Instant::now() + follow_interval(self.api().inner.sessions.count());
+                        self.follow().await
+                    }
                     Err(_) => Err(End::Gone),
                 },
                 order = orders.recv() => self.pass(order).await,
@@ -343,9 +364,9 @@ impl Session {
     }
 
     /// Brings this node's assignments up to date. What the agent is to be sent for them, if they ask something else.
-    fn next_set(&mut self, state: &State, entries: Option<&[Arc<[Event]>]>) -> Option<wire::Assignments> {
+    fn next_set(&mut self, state: &State, entries: Option<&[Arc<Batch>]>) -> Option<wire::Assignments> {
         let before = self.set.incarnation;
-        let news = entries.and_then(|entries| News::of(events_of(entries)));
+        let news = entries.and_then(|entries| News::of(entries, &self.set.view));
         let difference = self.set.follow(state, news.as_ref());
         if self.set.incarnation != before {
             return Some(complete(&self.set, self.agent_level()));

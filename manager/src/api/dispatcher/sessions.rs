@@ -192,6 +192,11 @@ impl Sessions {
             .collect()
     }
 
+    /// The number of open sessions.
+    pub(super) fn count(&self) -> usize {
+        self.lock().len()
+    }
+
     /// Whether a node has a session here.
     pub(crate) fn is_open(&self, node: NodeId) -> bool {
         self.lock()

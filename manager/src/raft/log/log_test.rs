@@ -79,10 +79,10 @@ impl crate::raft::Machine for BlankLedger {
     }
 
     fn snapshot(&self) -> crate::raft::Frozen {
-        Box::new(Vec::new)
+        Box::new(|_| Ok(()))
     }
 
-    fn restore(&self, _: &[u8]) -> Result<(), crate::raft::MachineError> {
+    fn restore(&self, _: &mut dyn std::io::Read) -> Result<(), crate::raft::MachineError> {
         Ok(())
     }
 

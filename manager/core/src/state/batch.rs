@@ -1,0 +1,128 @@
+//! The events of one log entry, indexed so that each node's session reads only those that concern its node.
+//!
+//! Without the index, every session would read every event, and a deploy would cost nodes times tasks.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::OnceLock;
+
+use shoal_proto::id::{NetworkId, NodeId, ServiceId};
+use shoal_proto::network::ingress_network;
+use shoal_proto::task::Task;
+use shoal_proto::view::View;
+
+use super::event::Event;
+use super::object::Object;
+
+/// The events of one log entry, in order.
+#[derive(Debug)]
+pub struct Batch {
+    events: Box<[Event]>,
+    /// Built at the first use, so followers never build it.
+    index: OnceLock<Index>,
+}
+
+/// Positions in the batch.
+#[derive(Debug, Default)]
+struct Index {
+    /// Events that may concern every node.
+    general: Vec<u32>,
+    /// Events of tasks, sorted by the task's node.
+    by_node: Vec<(NodeId, u32)>,
+    /// Events of tasks that have an address. Other nodes see them if the service publishes a port.
+    by_service: BTreeMap<ServiceId, Vec<u32>>,
+    /// Events of tasks on a network other than `ingress`. Other nodes see them if they use that network.
+    by_network: BTreeMap<NetworkId, Vec<u32>>,
+}
+
+impl Batch {
+    /// The events of the cluster, of registries, nodes, services and networks.
+    pub fn general(&self) -> impl Iterator<Item = &Event> {
+        self.index().general.iter().map(|at| &self.events[*at as usize])
+    }
+
+    /// Every event that may change the assignments or the view of the node with this view. Unordered, with repeats.
+    pub fn concerning<'b>(&'b self, view: &View) -> impl Iterator<Item = &'b Event> {
+        let index = self.index();
+        let first = index.by_node.partition_point(|(node, _)| *node < view.node);
+        let own = index.by_node[first..]
+            .iter()
+            .take_while(|(node, _)| *node == view.node);
+        let publishes = |id: &ServiceId| {
+            view.services
+                .get(id)
+                .is_some_and(|service| !service.ports.is_empty())
+        };
+        let published = index.by_service.iter().filter(move |(id, _)| publishes(id));
+        let neighbours = index
+            .by_network
+            .iter()
+            .filter(|(id, _)| view.networks.contains_key(id));
+        let tasks = own
+            .map(|(_, at)| at)
+            .chain(published.flat_map(|(_, all)| all))
+            .chain(neighbours.flat_map(|(_, all)| all));
+        self.general().chain(tasks.map(|at| &self.events[*at as usize]))
+    }
+
+    fn index(&self) -> &Index {
+        self.index.get_or_init(|| {
+            let mut index = Index::default();
+            for (at, event) in (0..).zip(&self.events) {
+                for object in [event.before(), event.after()].into_iter().flatten() {
+                    index.add(at, object);
+                }
+            }
+            index.by_node.sort_unstable();
+            index.by_node.dedup();
+            index
+        })
+    }
+}
+
+impl Index {
+    fn add(&mut self, at: u32, object: &Object) {
+        match object {
+            Object::Task(task) => self.add_task(at, task),
+            Object::Cluster(_)
+            | Object::Registry(_)
+            | Object::Node(_)
+            | Object::Service(_)
+            | Object::Network(_) => push_once(&mut self.general, at),
+            _ => {}
+        }
+    }
+
+    fn add_task(&mut self, at: u32, task: &Task) {
+        self.by_node.extend(task.plan.node.map(|node| (node, at)));
+        for (network, _) in &task.plan.addresses {
+            push_once(self.by_service.entry(task.plan.service).or_default(), at);
+            if *network != ingress_network() {
+                push_once(self.by_network.entry(*network).or_default(), at);
+            }
+        }
+    }
+}
+
+fn push_once(positions: &mut Vec<u32>, at: u32) {
+    if positions.last() != Some(&at) {
+        positions.push(at);
+    }
+}
+
+impl From<Vec<Event>> for Batch {
+    fn from(events: Vec<Event>) -> Self {
+        Self {
+            events: events.into(),
+            index: OnceLock::new(),
+        }
+    }
+}
+
+impl Deref for Batch {
+    type Target = [Event];
+
+    fn deref(&self) -> &[Event] {
+        &self.events
+    }
+}
