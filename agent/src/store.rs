@@ -71,6 +71,7 @@ struct Incoming {
 #[derive(Debug, Clone)]
 pub struct Store {
     path: PathBuf,
+    is_written: bool,
 }
 
 impl Store {
@@ -79,6 +80,16 @@ impl Store {
     pub fn new(data_dir: &Path) -> Self {
         Self {
             path: data_dir.join(FILE),
+            is_written: true,
+        }
+    }
+
+    /// A store that saves nothing, for a benchmark with thousands of agents on one disk.
+    #[must_use]
+    pub fn in_memory(data_dir: &Path) -> Self {
+        Self {
+            is_written: false,
+            ..Self::new(data_dir)
         }
     }
 
@@ -127,6 +138,9 @@ impl Store {
     /// # Errors
     /// When the file system says no; the former content stays.
     pub fn save(&self, saved: &Saved) -> Result<(), StoreError> {
+        if !self.is_written {
+            return Ok(());
+        }
         let encode = |format| {
             let mut bytes = Vec::new();
             level::encode(&mut bytes, format, Layout::Named, &Outgoing { format, saved })

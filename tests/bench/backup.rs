@@ -4,13 +4,10 @@
 //! online backup to compare with, so memory is given as a ratio to the manager's own with the same state.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::io::Write as _;
+use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
 use shoal_core::dispatcher::seen::Seen;
 use shoal_core::ids::IdSource;
 use shoal_core::leader::Leader;
@@ -21,7 +18,8 @@ use shoal_proto::cluster_backup::{self, Encryption, KeyFiles, Passphrase};
 use shoal_proto::node::{Node, NodeDescription, NodeState, NodeStatus};
 use shoal_proto::service::{Mode, NetworkTarget, NetworkUse, ServiceSpec, TaskTemplate};
 use shoal_proto::task::{TaskState, TaskStatus};
-use shoal_tests::bed::{must, package, wait_for};
+use shoal_tests::bed::must;
+use shoal_tests::loopback::Loopback;
 
 const NODES: usize = 1_000;
 const SERVICES: usize = 2_000;
@@ -31,28 +29,28 @@ const KEY: &str = "--passphrase-file passphrase";
 
 pub(crate) fn measure() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let host = Loopback::with_empty_backup(directory.path())?;
-    let tasks = enlarge(&host.0, NODES, REPLICAS)?;
+    let host = with_empty_backup(directory.path())?;
+    let tasks = enlarge(&host.directory, NODES, REPLICAS)?;
     println!(
         "{NODES} nodes, {SERVICES} services, {tasks} tasks; {} MiB",
-        fs::metadata(host.0.join("large.age"))?.len() >> 20
+        fs::metadata(host.directory.join("large.age"))?.len() >> 20
     );
     println!("operation  seconds  manager's own MiB  manager's peak MiB  ratio  command's peak MiB");
     for _ in 0..ROUNDS {
-        fs::remove_dir_all(host.0.join("data"))?;
+        fs::remove_dir_all(host.directory.join("data"))?;
         let manager = host.start_manager()?;
         let restore = host.run(&format!("shoal-manager restore {KEY} large.age"))?;
-        let restore_peak = peak_mib(&manager.0);
+        let restore_peak = manager.peak_mib();
         drop(manager);
 
         let manager = host.start_manager()?;
         host.wait("shoal service ls")?;
-        let own = memory_mib(&manager.0, "VmRSS:").context("the manager has exited")?;
-        fs::write(format!("/proc/{}/clear_refs", manager.0.id()), "5")?;
+        let own = manager.resident_mib();
+        manager.reset_peak()?;
         let backup = host.run(&format!("shoal cluster backup {KEY} -o again.age"))?;
         for (name, (seconds, command), peak) in [
             ("restore", restore, restore_peak),
-            ("backup", backup, peak_mib(&manager.0)),
+            ("backup", backup, manager.peak_mib()),
         ] {
             println!(
                 "{name:<9}  {seconds:>7.1}  {own:>17.0}  {peak:>18.0}  {:>5.2}  {command:>18.0}",
@@ -66,16 +64,15 @@ pub(crate) fn measure() -> Result<()> {
 /// Scrapes a manager that has 2,000 services of 5 tasks on 100 nodes. Swarm has no metrics per service to compare with.
 pub(crate) fn measure_scrape() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let host = Loopback::with_empty_backup(directory.path())?;
-    let tasks = enlarge(&host.0, 100, 5)?;
-    fs::remove_dir_all(host.0.join("data"))?;
-    let health = free_address()?;
-    let _manager = host.start_manager_with(health)?;
+    let host = with_empty_backup(directory.path())?;
+    let tasks = enlarge(&host.directory, 100, 5)?;
+    fs::remove_dir_all(host.directory.join("data"))?;
+    let _manager = host.start_manager()?;
     host.run(&format!("shoal-manager restore {KEY} large.age"))?;
     host.wait("shoal service ls")?;
     println!("{SERVICES} services, {tasks} tasks\nseconds   bytes");
     for _ in 0..9 {
-        let url = format!("http://{health}/metrics");
+        let url = format!("http://{}/metrics", host.health);
         println!(
             "{}",
             must(
@@ -94,119 +91,14 @@ pub(crate) fn measure_scrape() -> Result<()> {
     Ok(())
 }
 
-fn free_address() -> io::Result<SocketAddr> {
-    TcpListener::bind("127.0.0.1:0")?.local_addr()
-}
-
-/// A directory with the unpacked package and a manager's data.
-struct Loopback(PathBuf);
-
-struct Daemon(Child);
-
-impl Drop for Daemon {
-    fn drop(&mut self) {
-        self.0.kill().and_then(|()| self.0.wait()).ok();
-    }
-}
-
-impl Loopback {
-    /// Unpacks the package, and writes `empty.age`.
-    fn with_empty_backup(directory: &Path) -> Result<Self> {
-        let host = Self(directory.to_owned());
-        let (to, tarball) = (host.0.to_string_lossy(), package::tarball()?);
-        must(
-            "tar",
-            &[
-                "-C",
-                &to,
-                "--strip-components=1",
-                "-xzf",
-                &tarball.to_string_lossy(),
-            ],
-        )?;
-        fs::write(host.0.join("passphrase"), "benchmark")?;
-        {
-            let _manager = host.start_manager()?;
-            host.run("shoal-manager init")?;
-            host.run(&format!("shoal cluster backup {KEY} -o empty.age"))?;
-        }
-        Ok(host)
-    }
-
-    fn spawn(&self, line: &str) -> io::Result<Child> {
-        let mut words = line.split(' ');
-        let socket = self.0.join("manager.sock");
-        Command::new(self.0.join("bin").join(words.next().unwrap_or_default()))
-            .args(words)
-            .current_dir(&self.0)
-            .env("SHOAL_HOST", format!("unix://{}", socket.display()))
-            .env("SHOAL_MANAGER_SOCKET", socket)
-            .stdout(Stdio::null())
-            .stderr(
-                File::options()
-                    .create(true)
-                    .append(true)
-                    .open(self.0.join("log"))?,
-            )
-            .spawn()
-    }
-
-    fn start_manager(&self) -> Result<Daemon> {
-        self.start_manager_with(free_address()?)
-    }
-
-    fn start_manager_with(&self, health: SocketAddr) -> Result<Daemon> {
-        let port = free_address()?;
-        let data = self.0.join("data");
-        let line = format!(
-            "shoal-manager run --listen {port} --health {health} --data-dir {}",
-            data.display()
-        );
-        let daemon = Daemon(self.spawn(&line)?);
-        self.wait("shoal-manager status")?;
-        Ok(daemon)
-    }
-
-    fn wait(&self, line: &str) -> Result<()> {
-        wait_for(line, Duration::from_secs(120), || {
-            self.run(line).map_err(|error| error.to_string())
-        })?;
-        Ok(())
-    }
-
-    /// Returns the command's seconds and its peak memory in MiB.
-    fn run(&self, line: &str) -> Result<(f64, f64)> {
-        let (started, mut child, mut peak) = (Instant::now(), self.spawn(line)?, 0.0);
-        let status = loop {
-            peak = peak_mib(&child).max(peak);
-            match child.try_wait()? {
-                Some(status) => break status,
-                None => std::thread::sleep(Duration::from_millis(5)),
-            }
-        };
-        ensure!(
-            status.success(),
-            "`{line}` failed: {}",
-            fs::read_to_string(self.0.join("log"))?
-        );
-        Ok((started.elapsed().as_secs_f64(), peak))
-    }
-}
-
-fn memory_mib(process: &Child, field: &str) -> Option<f64> {
-    let status = fs::read_to_string(format!("/proc/{}/status", process.id())).ok()?;
-    let kib: f64 = status
-        .lines()
-        .find_map(|line| line.strip_prefix(field))?
-        .split_whitespace()
-        .next()?
-        .parse()
-        .ok()?;
-    Some(kib / 1024.0)
-}
-
-fn peak_mib(process: &Child) -> f64 {
-    memory_mib(process, "VmHWM:").unwrap_or_default()
+/// Starts a manager, and writes `empty.age`.
+fn with_empty_backup(directory: &Path) -> Result<Loopback> {
+    let host = Loopback::new(directory)?;
+    fs::write(directory.join("passphrase"), "benchmark")?;
+    let _manager = host.start_manager()?;
+    host.run("shoal-manager init")?;
+    host.run(&format!("shoal cluster backup {KEY} -o empty.age"))?;
+    Ok(host)
 }
 
 /// Writes `large.age` from `empty.age`, and returns the number of tasks in it.

@@ -1,5 +1,8 @@
 //! What the Engines alone need for the same containers, asked over their sockets without any scheduler: nothing that uses
 //! them can be faster.
+//!
+//! The containers are on a dual-stack bridge network, the least that gives a task its own address, IPv6 and isolation. On such
+//! a network the Engine runs `iptables` ten times per container, for its embedded DNS server.
 
 use std::thread;
 
@@ -14,6 +17,7 @@ const AT_ONCE: usize = 4;
 
 /// Seconds to start so many containers, spread over the hosts.
 pub(crate) fn create(bed: &Bed, count: usize) -> Result<f64> {
+    create_network(bed)?;
     let since = now_s();
     on_all(bed, (count, 0), |host, share| {
         host.sh(&format!(
@@ -30,6 +34,7 @@ pub(crate) fn create(bed: &Bed, count: usize) -> Result<f64> {
 pub(crate) fn update(bed: &Bed) -> Result<f64> {
     const ALL: usize = 20;
     const BATCH: usize = 5;
+    create_network(bed)?;
     on_all(bed, (ALL, 0), |host, share| {
         host.sh(&format!(
             "seq {share} | xargs -P {AT_ONCE} -I @ sh -c '{}'",
@@ -53,6 +58,13 @@ pub(crate) fn update(bed: &Bed) -> Result<f64> {
     Ok(took)
 }
 
+fn create_network(bed: &Bed) -> Result<()> {
+    for host in bed.hosts() {
+        host.sh("docker network create --ipv6 --subnet 172.30.0.0/24 --subnet fd00:f1::/64 floor")?;
+    }
+    Ok(())
+}
+
 fn curl() -> &'static str {
     "curl -sf -o /dev/null --unix-socket /var/run/docker.sock"
 }
@@ -61,7 +73,9 @@ fn curl() -> &'static str {
 fn start_one() -> String {
     let label = OF.label();
     let (key, value) = label.split_once('=').expect("a label has a value");
-    let body = format!(r#"{{\"Image\":\"shoal/idle:1\",\"Labels\":{{\"{key}\":\"{value}\"}}}}"#);
+    let body = format!(
+        r#"{{\"Image\":\"shoal/idle:1\",\"HostConfig\":{{\"NetworkMode\":\"floor\"}},\"Labels\":{{\"{key}\":\"{value}\"}}}}"#
+    );
     format!(
         "id=$(curl -sf --unix-socket /var/run/docker.sock -H Content-Type:application/json -d \"{body}\" \
          http://d/containers/create | cut -c 8-71) && {} -X POST http://d/containers/$id/start",
@@ -72,7 +86,7 @@ fn start_one() -> String {
 fn clean(bed: &Bed) -> Result<()> {
     for host in bed.hosts() {
         host.sh(&format!(
-            "c=$(docker ps -aq --filter label={}); [ -z \"$c\" ] || docker rm -f $c >/dev/null",
+            "c=$(docker ps -aq --filter label={}); [ -z \"$c\" ] || docker rm -f $c; docker network rm floor",
             OF.label()
         ))?;
     }

@@ -3,4 +3,5 @@
 pub mod bed;
 pub mod cluster;
 pub mod guide;
+pub mod loopback;
 pub mod scenario;

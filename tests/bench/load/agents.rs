@@ -1,0 +1,133 @@
+//! Many agents in one process: the real loop, session and heartbeat, over the fake Engine and the fake kernel.
+
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use futures::{StreamExt as _, TryStreamExt as _};
+use shoal_agent::agent::{Agent, Parts};
+use shoal_agent::engine::NodeFacts;
+use shoal_agent::engine::fake::{FakeCore, FakeEngine};
+use shoal_agent::network::ipv6::Ipv6;
+use shoal_agent::network::kernel::fake::FakeKernel;
+use shoal_agent::secrets::SecretFiles;
+use shoal_agent::session::{self, Contents, Link, Shown};
+use shoal_agent::store::{Saved, Store};
+use shoal_agent::things::Sources;
+use shoal_daemon::home::Home;
+use shoal_daemon::kind::Kind;
+use shoal_daemon::order::{FormerMembership, JoinOrder};
+use shoal_proto::digest::Digest;
+use shoal_proto::identity::{Folder, LiveCredentials};
+use tokio::sync::watch;
+
+use crate::managers::IMAGE;
+
+/// Agents that join at the same time.
+const JOINS_MAX: usize = 16;
+/// The advertised address of agent 0.
+const FIRST_HOST: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 1);
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    directory: PathBuf,
+    manager: String,
+    token: String,
+    first: u32,
+    end: u32,
+    #[arg(long)]
+    no_overlay: bool,
+}
+
+/// Joins the agents numbered from `first` to `end`, and runs them until the process is killed.
+pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
+    let order = JoinOrder {
+        address: arguments.manager.clone(),
+        token: arguments.token.parse()?,
+        labels: Default::default(),
+        advertise: None,
+        former: FormerMembership::Keep,
+    };
+    let (_stop, stopped) = watch::channel(false);
+    let starts = futures::stream::iter(arguments.first..arguments.end).map(async |number| {
+        // A node with an IPv6 address is no peer of the overlay.
+        let advertise = if arguments.no_overlay {
+            "::1".to_owned()
+        } else {
+            Ipv4Addr::from(FIRST_HOST.to_bits() + number).to_string()
+        };
+        let link = start(
+            &arguments.directory,
+            format!("node-{number}"),
+            &order,
+            advertise,
+            &stopped,
+        )
+        .await?;
+        tokio::spawn(session::run(link, stopped.clone()));
+        anyhow::Ok(())
+    });
+    starts.buffer_unordered(JOINS_MAX).try_collect::<()>().await?;
+    std::future::pending().await
+}
+
+/// Joins the cluster and starts the agent's loop. Returns what its session needs.
+async fn start(
+    root: &Path,
+    hostname: String,
+    order: &JoinOrder,
+    advertise: String,
+    stopped: &watch::Receiver<bool>,
+) -> Result<Link> {
+    let directory = root.join(&hostname);
+    std::fs::create_dir_all(&directory)?;
+    let home = Home {
+        kind: Kind::Agent,
+        folder: Folder::new(directory.join("identity")),
+        machine: Some(Digest::of(hostname.as_bytes())),
+        hostname: hostname.clone(),
+        sibling_socket: None,
+    };
+    let (member, _) = home.join(order, advertise.clone()).await?;
+    let facts = NodeFacts {
+        cluster: member.membership.cluster,
+        node: member.membership.node.context("the certificate names no node")?,
+        epoch: 0,
+        boot: hostname.clone(),
+        hostname,
+        os: "linux".to_owned(),
+        arch: std::env::consts::ARCH.to_owned(),
+        ipv6: Ipv6::There,
+        things: Sources::of_host(directory.join("resources")),
+    };
+    let (engine, contents) = (
+        Arc::new(FakeEngine::new(FakeCore::new(&[IMAGE]))),
+        Contents::default(),
+    );
+    let parts = Parts {
+        engine: engine.clone(),
+        kernel: Arc::new(FakeKernel::default()),
+        content: Arc::new(contents.clone()),
+        files: SecretFiles::new(directory.join("secrets"), directory.join("configs")),
+        store: Store::in_memory(&directory),
+        facts: facts.clone(),
+    };
+    let (agent, handle) = Agent::new(parts, Saved::default());
+    tokio::spawn(agent.run(stopped.clone()));
+    Ok(Link {
+        live: LiveCredentials::new(member.credentials),
+        folder: home.folder,
+        machine: home.machine,
+        facts,
+        engine,
+        agent: handle,
+        advertise,
+        managers: Arc::new(Mutex::new(member.membership.managers)),
+        contents,
+        manager_socket: directory.join("manager.sock"),
+        renew: Arc::default(),
+        shown: watch::Sender::new(Shown::default()),
+    })
+}

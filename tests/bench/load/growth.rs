@@ -1,0 +1,61 @@
+//! Measures the cost of the largest service and of the most config data that a cluster accepts.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use shoal_ctl::client::Cluster;
+use shoal_proto::config::CONFIG_BYTES_MAX;
+
+use crate::managers::{Managers, service, settle};
+
+const CONFIG_MIB: usize = 250;
+
+/// No agent has joined, so every task stays pending.
+pub(crate) async fn measure_pending(replicas: u64) -> Result<()> {
+    let managers = Managers::form("").await?;
+    let mut client = managers.client(0).await?;
+    client.create_service(&service("load", 0), None).await?;
+    println!(
+        "scale to {replicas}: {:.1} s",
+        scale(&mut client, replicas).await?
+    );
+    let (seconds, peak) = managers.hosts[0].run("shoal service ps load")?;
+    println!("service ps: {seconds:.1} s, {peak:.0} MiB");
+    println!("scale to 0: {:.1} s", scale(&mut client, 0).await?);
+    println!(
+        "the leader had at most {:.0} MiB",
+        managers.processes[0].peak_mib()
+    );
+    Ok(())
+}
+
+async fn scale(client: &mut Cluster, replicas: u64) -> Result<f64> {
+    let began = Instant::now();
+    client.scale(&[("load".to_owned(), replicas)]).await?;
+    let is_done =
+        async |client: &mut Cluster| Ok(client.map_tasks(Vec::new(), drop).await?.len() as u64 == replicas);
+    Ok((settle(client, is_done).await? - began).as_secs_f64())
+}
+
+pub(crate) async fn measure_configs() -> Result<()> {
+    let mut managers = Managers::form("").await?;
+    let host = &managers.hosts[0];
+    for number in 0..(CONFIG_MIB << 20) / CONFIG_BYTES_MAX {
+        let content = format!("{number:08}").repeat(CONFIG_BYTES_MAX / 8);
+        std::fs::write(host.directory.join("content"), content)?;
+        host.run(&format!("shoal config create config-{number} content"))?;
+    }
+    // The last snapshot is written in the background.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let leader = managers.processes.remove(0);
+    println!(
+        "{CONFIG_MIB} MiB of configs: the leader has {:.0} MiB, and had at most {:.0} MiB",
+        leader.resident_mib(),
+        leader.peak_mib()
+    );
+    drop(leader);
+    let restarted = host.start_manager()?;
+    host.wait("shoal --stale config inspect config-0")?;
+    println!("its restart took at most {:.0} MiB", restarted.peak_mib());
+    Ok(())
+}

@@ -1,0 +1,84 @@
+//! Measures the control plane under load: three packaged managers with Raft, fsync and mTLS, all on one machine.
+//!
+//! The benchmark runs in a network namespace of its own, so nothing leaves loopback. It asserts no time.
+
+mod agents;
+mod etcd;
+mod growth;
+mod managers;
+mod tasks;
+mod writes;
+
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use anyhow::Result;
+use clap::Parser;
+use mimalloc::MiMalloc;
+use shoal_tests::bed::package;
+
+/// Thousands of agents share this process's heap.
+#[global_allocator]
+static ALLOCATOR: MiMalloc = MiMalloc;
+
+/// Set once the process is in its own namespace.
+const ISOLATED: &str = "SHOAL_LOAD_ISOLATED";
+
+/// Measures Shoal's control plane under load
+#[derive(Debug, Parser)]
+enum Benchmark {
+    /// Tasks per second from create to running, the leader's memory, and a failover
+    Tasks(tasks::Arguments),
+    /// Committed writes per second, beside etcd, which must be in PATH
+    Writes(writes::Arguments),
+    /// Time to scale pending replicas up and down, and to list them
+    Pending {
+        /// Replicas of the service
+        #[arg(long, default_value_t = 100_000)]
+        replicas: u64,
+    },
+    /// A manager's memory with 250 MiB of configs
+    Configs,
+    #[command(hide = true)]
+    Agents(agents::Arguments),
+}
+
+fn main() -> Result<()> {
+    let benchmark = Benchmark::parse();
+    if std::env::var_os(ISOLATED).is_none() {
+        return isolate();
+    }
+    tokio::runtime::Runtime::new()?.block_on(async {
+        match benchmark {
+            Benchmark::Tasks(arguments) => tasks::measure(&arguments).await,
+            Benchmark::Writes(arguments) => writes::measure(&arguments).await,
+            Benchmark::Pending { replicas } => growth::measure_pending(replicas).await,
+            Benchmark::Configs => growth::measure_configs().await,
+            Benchmark::Agents(arguments) => agents::run(&arguments).await,
+        }
+    })
+}
+
+/// Runs this command again in new network and PID namespaces. Every process in them ends with it.
+fn isolate() -> Result<()> {
+    package::pack_release()?;
+    let script = r#"PATH=$PATH:/usr/sbin:/sbin; ulimit -n "$(ulimit -Hn)" && ip link set lo up && "$@""#;
+    let error = Command::new("unshare")
+        .args([
+            "--map-root-user",
+            "--net",
+            "--pid",
+            "--mount-proc",
+            "--kill-child",
+            "sh",
+            "-c",
+            script,
+            "sh",
+        ])
+        .arg(std::env::current_exe()?)
+        .args(std::env::args_os().skip(1))
+        .env(ISOLATED, "1")
+        .env("SHOAL_TARBALL", package::tarball()?)
+        .exec();
+    Err(error.into())
+}

@@ -1,0 +1,116 @@
+//! A cluster of three managers on loopback.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use shoal_ctl::client::{Cluster, Freshness, Target, TokenKind};
+use shoal_proto::service::{Mode, NetworkTarget, NetworkUse, ServiceSpec, TaskTemplate};
+use shoal_tests::loopback::{Loopback, Process};
+use tempfile::TempDir;
+
+/// The image of every task.
+pub(crate) const IMAGE: &str = "load:1";
+/// The longest wait for the cluster.
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// The resolution of the measured times.
+const POLL: Duration = Duration::from_millis(100);
+/// How long the log must be idle before an expensive check.
+const IDLE: Duration = Duration::from_millis(600);
+
+/// The managers. The first one leads, until it is killed.
+pub(crate) struct Managers {
+    pub(crate) processes: Vec<Process>,
+    pub(crate) hosts: Vec<Loopback>,
+    _directory: TempDir,
+}
+
+impl Managers {
+    /// Forms the cluster. Each manager runs under the command line `wrapper`.
+    pub(crate) async fn form(wrapper: &str) -> Result<Self> {
+        let directory = on_disk()?;
+        let hosts = (0..3).map(|number| Loopback::new(&directory.path().join(number.to_string())));
+        let hosts: Vec<Loopback> = hosts.collect::<Result<_>>()?;
+        let processes = hosts
+            .iter()
+            .map(|host| host.start_manager_under(wrapper))
+            .collect::<Result<_>>()?;
+        let managers = Self {
+            processes,
+            hosts,
+            _directory: directory,
+        };
+        managers.hosts[0].run("shoal-manager init")?;
+        let token = managers.token("manager").await?;
+        for host in &managers.hosts[1..] {
+            host.run(&format!(
+                "shoal-manager join {} --token {token}",
+                managers.hosts[0].address
+            ))?;
+        }
+        Ok(managers)
+    }
+
+    /// Connects to a manager's local socket.
+    pub(crate) async fn client(&self, number: usize) -> Result<Cluster> {
+        let mut client =
+            Cluster::connect(Target::Socket(self.hosts[number].socket()), Freshness::Newest).await?;
+        client.be_quiet();
+        Ok(client)
+    }
+
+    pub(crate) async fn token(&self, role: &str) -> Result<String> {
+        Ok(self
+            .client(0)
+            .await?
+            .join_token(role, TokenKind::Current)
+            .await?
+            .token)
+    }
+}
+
+/// A temporary directory where fsync reaches a disk. `/tmp` may be in memory.
+pub(crate) fn on_disk() -> Result<TempDir> {
+    tempfile::tempdir_in("/var/tmp").context("cannot create a directory in /var/tmp")
+}
+
+/// Waits until the log is idle and `is_done` holds. Returns the time of the last write.
+pub(crate) async fn settle(
+    client: &mut Cluster,
+    is_done: impl AsyncFn(&mut Cluster) -> Result<bool>,
+) -> Result<Instant> {
+    let (began, mut index, mut changed) = (Instant::now(), 0, Instant::now());
+    loop {
+        let newest = client.newest_index().await?;
+        if std::mem::replace(&mut index, newest) != newest {
+            changed = Instant::now();
+        } else if changed.elapsed() >= IDLE {
+            if is_done(client).await? && client.newest_index().await? == index {
+                return Ok(changed);
+            }
+            tokio::time::sleep(IDLE).await;
+        }
+        ensure!(
+            began.elapsed() < TIMEOUT,
+            "the cluster has not settled in {TIMEOUT:?}"
+        );
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// A service without a network, because the fake Engine creates no bridges in the fake kernel.
+pub(crate) fn service(name: &str, replicas: u64) -> ServiceSpec {
+    let mut template = TaskTemplate::default();
+    IMAGE.clone_into(&mut template.container.image);
+    template.networks.push(NetworkUse {
+        network: NetworkTarget::None,
+        aliases: Vec::new(),
+        driver_options: Default::default(),
+    });
+    let mut spec = ServiceSpec {
+        name: name.to_owned(),
+        settings: Default::default(),
+        template,
+    };
+    spec.settings.mode = Mode::Replicated { replicas };
+    spec
+}

@@ -1,0 +1,169 @@
+//! Measures how fast tasks go from create to running, and what a failover does to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use shoal_ctl::client::Cluster;
+use shoal_proto::id::{NodeId, TaskId};
+use shoal_proto::node::NodeState;
+use shoal_tests::loopback::Process;
+
+use crate::managers::{Managers, service, settle};
+
+/// Agents in one process. Each needs about six file descriptors.
+const AGENTS_PER_PROCESS: usize = 1_000;
+/// Longer than a new leader waits for a node's first heartbeat.
+const GRACE: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// Agents that join
+    #[arg(long, default_value_t = 200)]
+    agents: usize,
+    /// Replicas of the one service
+    #[arg(long, default_value_t = 10_000)]
+    tasks: u64,
+    /// Leave the nodes out of the overlay. Each agent keeps an entry per peer, which for 5,000 exceeds one machine's memory
+    #[arg(long)]
+    no_overlay: bool,
+}
+
+pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
+    let mut managers = Managers::form("").await?;
+    let identities = tempfile::tempdir_in("/dev/shm")?;
+    let agents = start_agents(&managers, identities.path(), arguments).await?;
+    let mut client = managers.client(0).await?;
+    let have_joined = async |client: &mut Cluster| {
+        ensure!(
+            agents.iter().all(|agents| agents.resident_mib() > 0.0),
+            "the agents have exited"
+        );
+        Ok(ready(client).await?.len() == arguments.agents)
+    };
+    settle(&mut client, have_joined).await?;
+    wait_until_idle(&agents).await;
+    println!(
+        "{} agents: the leader has {:.0} MiB",
+        arguments.agents,
+        managers.processes[0].resident_mib()
+    );
+
+    let cpu = || {
+        (
+            managers.processes[0].cpu_s(),
+            agents.iter().map(Process::cpu_s).sum::<f64>(),
+        )
+    };
+    let (before, began) = (cpu(), Instant::now());
+    client
+        .create_service(&service("load", arguments.tasks), None)
+        .await?;
+    let all_run =
+        async |client: &mut Cluster| Ok(client.services(Vec::new()).await?[0].running == arguments.tasks);
+    let seconds = (settle(&mut client, all_run).await? - began).as_secs_f64();
+    let after = cpu();
+    println!(
+        "{} tasks running after {seconds:.2} s: {:.0} per second; CPU of the leader {:.1} s, of the agents {:.1} s",
+        arguments.tasks,
+        arguments.tasks as f64 / seconds,
+        after.0 - before.0,
+        after.1 - before.1
+    );
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    let leader = &managers.processes[0];
+    println!(
+        "the leader has {:.0} MiB, and had at most {:.0} MiB",
+        leader.resident_mib(),
+        leader.peak_mib()
+    );
+    fail_over(&mut managers).await
+}
+
+async fn start_agents(
+    managers: &Managers,
+    directory: &std::path::Path,
+    arguments: &Arguments,
+) -> Result<Vec<Process>> {
+    let token = managers.token("worker").await?;
+    let start = |first: usize| {
+        let end = arguments.agents.min(first + AGENTS_PER_PROCESS);
+        // Real agents have their own machines. Here their threads would starve the managers' Raft heartbeats.
+        let mut command = Command::new("nice");
+        command
+            .args(["-n", "19"])
+            .arg(std::env::current_exe()?)
+            .arg("agents")
+            .arg(directory);
+        command.args([
+            managers.hosts[0].address.to_string(),
+            token.clone(),
+            first.to_string(),
+            end.to_string(),
+        ]);
+        Ok(Process::spawn(
+            command.args(arguments.no_overlay.then_some("--no-overlay")),
+        )?)
+    };
+    (0..arguments.agents)
+        .step_by(AGENTS_PER_PROCESS)
+        .map(start)
+        .collect()
+}
+
+/// Waits, for at most a minute, until the agents have applied each other's arrival and use less than half a core.
+async fn wait_until_idle(agents: &[Process]) {
+    let cpu_s = || agents.iter().map(Process::cpu_s).sum::<f64>();
+    for _ in 0..60 {
+        let before = cpu_s();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if cpu_s() - before < 0.5 {
+            return;
+        }
+    }
+}
+
+/// The ready nodes, each with the epoch of its session.
+async fn ready(client: &mut Cluster) -> Result<BTreeMap<NodeId, u64>> {
+    let nodes = client.nodes(Vec::new()).await?.into_iter().map(|row| row.node);
+    Ok(nodes
+        .filter(|node| node.status.state == NodeState::Ready)
+        .map(|node| (node.id, node.status.epoch))
+        .collect())
+}
+
+async fn task_ids(client: &mut Cluster) -> Result<BTreeSet<TaskId>> {
+    Ok(client
+        .map_tasks(Vec::new(), |row| row.task.id)
+        .await?
+        .into_iter()
+        .collect())
+}
+
+/// Kills the leader. A node that is declared down shows as replaced tasks.
+async fn fail_over(managers: &mut Managers) -> Result<()> {
+    let mut client = managers.client(1).await?;
+    let log = std::fs::read_to_string(managers.hosts[0].directory.join("log"))?;
+    ensure!(
+        !log.contains("leads no more"),
+        "the first manager has lost the leadership under load"
+    );
+    let before = task_ids(&mut client).await?;
+    let epochs = ready(&mut client).await?;
+    drop(managers.processes.remove(0));
+    let killed = Instant::now();
+    let are_back = async |client: &mut Cluster| {
+        let now = ready(client).await?;
+        Ok(epochs.iter().all(|(node, epoch)| now.get(node) > Some(epoch)))
+    };
+    let settled = settle(&mut client, are_back).await?;
+    tokio::time::sleep(GRACE.saturating_sub(killed.elapsed())).await;
+    println!(
+        "leader killed: all agents back after {:.1} s, {} tasks replaced",
+        (settled - killed).as_secs_f64(),
+        task_ids(&mut client).await?.difference(&before).count()
+    );
+    Ok(())
+}

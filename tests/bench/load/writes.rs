@@ -1,0 +1,90 @@
+//! Measures committed writes per second, beside etcd on the same disk.
+//!
+//! Each client has a connection to the leader, and replaces a 256-byte value of its own again and again. For Shoal the value is
+//! a registry login. Both use TLS between the members and none for the clients.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use clap::Args;
+use futures::future::try_join_all;
+use shoal_ctl::client::Credential;
+
+use crate::etcd::Etcd;
+use crate::managers::Managers;
+
+const VALUE_BYTES: usize = 256;
+const DURATION: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// Numbers of concurrent clients
+    #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
+    clients: Vec<usize>,
+    /// Milliseconds that strace adds to each fsync
+    #[arg(long, value_delimiter = ',', default_value = "0,2,10")]
+    fsync_ms: Vec<u64>,
+}
+
+pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
+    println!("added to fsync  clients  etcd per s  Shoal per s  ratio");
+    for delay_ms in &arguments.fsync_ms {
+        let wrapper = slow_fsync(*delay_ms);
+        let (etcd, managers) = (Etcd::form(&wrapper)?, Managers::form(&wrapper).await?);
+        for clients in &arguments.clients {
+            let connections = try_join_all((0..*clients).map(|_| etcd.client())).await?;
+            let peer = rate(connections, async |client, key, value| {
+                client.put(key, value).await
+            })
+            .await?;
+            let connections = try_join_all((0..*clients).map(|_| managers.client(0))).await?;
+            let own = rate(connections, async |client, host, password| {
+                let username = "load".to_owned();
+                client
+                    .login_registry(Credential {
+                        host,
+                        username,
+                        password,
+                    })
+                    .await
+                    .map(drop)
+            })
+            .await?;
+            println!(
+                "{delay_ms:>11} ms  {clients:>7}  {peer:>10.0}  {own:>11.0}  {:>5.2}",
+                own / peer
+            );
+        }
+    }
+    Ok(())
+}
+
+/// A command line that delays its program's syncs. A preloaded library would not reach etcd, which is written in Go.
+fn slow_fsync(delay_ms: u64) -> String {
+    match delay_ms {
+        0 => String::new(),
+        _ => format!(
+            "strace -f --seccomp-bpf -o /dev/null -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_exit={delay_ms}000"
+        ),
+    }
+}
+
+/// The writes per second of all clients together.
+async fn rate<C>(clients: Vec<C>, write: impl AsyncFn(&mut C, String, String) -> Result<()>) -> Result<f64> {
+    let (began, write) = (Instant::now(), &write);
+    let loops = clients.into_iter().enumerate().map(async |(number, mut client)| {
+        let mut count = 0_u32;
+        while began.elapsed() < DURATION {
+            write(
+                &mut client,
+                format!("key-{number}.example"),
+                format!("{count:0VALUE_BYTES$}"),
+            )
+            .await?;
+            count += 1;
+        }
+        anyhow::Ok(count)
+    });
+    let total: u32 = try_join_all(loops).await?.into_iter().sum();
+    Ok(f64::from(total) / began.elapsed().as_secs_f64())
+}

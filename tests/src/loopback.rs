@@ -1,0 +1,185 @@
+//! Runs the packaged programs as plain processes on loopback, for benchmarks that need no Engine.
+
+use std::fs::{self, File};
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use crate::bed::{must, package, wait_for};
+
+/// A directory with the unpacked package and one manager's data.
+#[derive(Debug)]
+pub struct Loopback {
+    /// The working directory of every program.
+    pub directory: PathBuf,
+    /// The manager's cluster port.
+    pub address: SocketAddr,
+    /// The manager's health and metrics port.
+    pub health: SocketAddr,
+}
+
+/// A process that is killed, with its children, when this is dropped.
+#[derive(Debug)]
+pub struct Process(pub Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if self.0.try_wait().is_ok_and(|status| status.is_none()) {
+            kill_process_group(Pid::from_child(&self.0), Signal::KILL).ok();
+            self.0.wait().ok();
+        }
+    }
+}
+
+impl Process {
+    /// Starts a command in a process group of its own.
+    pub fn spawn(command: &mut Command) -> io::Result<Self> {
+        command.process_group(0).spawn().map(Self)
+    }
+
+    /// The resident memory. Zero once the process has exited.
+    #[must_use]
+    pub fn resident_mib(&self) -> f64 {
+        self.memory_mib("VmRSS:").unwrap_or_default()
+    }
+
+    /// The highest resident memory. Zero once the process has exited.
+    #[must_use]
+    pub fn peak_mib(&self) -> f64 {
+        self.memory_mib("VmHWM:").unwrap_or_default()
+    }
+
+    /// Sets the peak back to the resident memory.
+    pub fn reset_peak(&self) -> io::Result<()> {
+        fs::write(format!("/proc/{}/clear_refs", self.0.id()), "5")
+    }
+
+    /// The user and system time of all threads, in seconds.
+    #[must_use]
+    pub fn cpu_s(&self) -> f64 {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.0.id())).unwrap_or_default();
+        let ticks = stat
+            .split(' ')
+            .skip(13)
+            .take(2)
+            .filter_map(|field| field.parse::<f64>().ok());
+        ticks.sum::<f64>() / 100.0
+    }
+
+    fn memory_mib(&self, field: &str) -> Option<f64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.0.id())).ok()?;
+        let value = status.lines().find_map(|line| line.strip_prefix(field))?;
+        Some(value.split_whitespace().next()?.parse::<f64>().ok()? / 1024.0)
+    }
+}
+
+/// A loopback address with a port that is free now.
+pub fn free_address() -> io::Result<SocketAddr> {
+    TcpListener::bind("127.0.0.1:0")?.local_addr()
+}
+
+impl Loopback {
+    /// Unpacks the package into `directory`.
+    pub fn new(directory: &Path) -> Result<Self> {
+        fs::create_dir_all(directory)?;
+        let (to, tarball) = (directory.to_string_lossy(), package::tarball()?);
+        must(
+            "tar",
+            &[
+                "-C",
+                &to,
+                "--strip-components=1",
+                "-xzf",
+                &tarball.to_string_lossy(),
+            ],
+        )?;
+        let address = free_address()?;
+        fs::write(directory.join("machine-id"), format!("{:032x}\n", address.port()))?;
+        Ok(Self {
+            directory: directory.to_owned(),
+            address,
+            health: free_address()?,
+        })
+    }
+
+    /// The manager's local socket.
+    #[must_use]
+    pub fn socket(&self) -> PathBuf {
+        self.directory.join("manager.sock")
+    }
+
+    /// Starts a command line, whose words are separated by blanks. The packaged programs are first in its `PATH`.
+    fn spawn(&self, line: &str) -> io::Result<Process> {
+        let mut words = line.split_whitespace();
+        let path = format!(
+            "{}/bin:{}",
+            self.directory.display(),
+            std::env::var("PATH").unwrap_or_default()
+        );
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.directory.join("log"))?;
+        Process::spawn(
+            Command::new(words.next().unwrap_or_default())
+                .args(words)
+                .current_dir(&self.directory)
+                .env("PATH", path)
+                .env("SHOAL_HOST", format!("unix://{}", self.socket().display()))
+                .env("SHOAL_MANAGER_SOCKET", self.socket())
+                .env("SHOAL_MACHINE_ID_FILE", self.directory.join("machine-id"))
+                .env("SHOAL_HOSTNAME", format!("manager-{}", self.address.port()))
+                .stdout(Stdio::null())
+                .stderr(log),
+        )
+    }
+
+    /// Starts the manager.
+    pub fn start_manager(&self) -> Result<Process> {
+        self.start_manager_under("")
+    }
+
+    /// Starts the manager as the last argument of the command line `wrapper`.
+    pub fn start_manager_under(&self, wrapper: &str) -> Result<Process> {
+        let (address, health, data) = (self.address, self.health, self.directory.join("data"));
+        let manager = self.spawn(&format!(
+            "{wrapper} shoal-manager run --listen {address} --advertise {address} --health {health} --data-dir {} \
+             --connections-per-address 100000 --join-rate 10000",
+            data.display()
+        ))?;
+        self.wait("shoal-manager status")?;
+        Ok(manager)
+    }
+
+    /// Repeats a command until it succeeds.
+    pub fn wait(&self, line: &str) -> Result<()> {
+        wait_for(line, Duration::from_secs(120), || {
+            self.run(line).map_err(|error| error.to_string())
+        })?;
+        Ok(())
+    }
+
+    /// Runs a command. Returns its seconds and its peak memory in MiB.
+    pub fn run(&self, line: &str) -> Result<(f64, f64)> {
+        let (started, mut process, mut peak) = (Instant::now(), self.spawn(line)?, 0.0);
+        let status = loop {
+            peak = process.peak_mib().max(peak);
+            match process.0.try_wait()? {
+                Some(status) => break status,
+                None => std::thread::sleep(Duration::from_millis(5)),
+            }
+        };
+        ensure!(
+            status.success(),
+            "`{line}` failed: {}",
+            fs::read_to_string(self.directory.join("log"))?
+        );
+        Ok((started.elapsed().as_secs_f64(), peak))
+    }
+}
