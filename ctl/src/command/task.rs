@@ -109,7 +109,7 @@ async fn print_tasks(
             SlotKey::Number(number) => (number, String::new()),
             SlotKey::Node(_) => (0, row.node),
         };
-        (row.service, (number, node), item)
+        (row.service, (number, node, row.task.plan.slot), item)
     };
     let mut rows = session.cluster().await?.map_tasks(list.filters, keep).await?;
     // Slots in order, and in each the newest first: the rest is its history. Ids sort by age.
