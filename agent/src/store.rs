@@ -84,7 +84,7 @@ impl Store {
         }
     }
 
-    /// A store that saves nothing, for a benchmark with thousands of agents on one disk.
+    /// A store that skips every write, for a benchmark with thousands of agents on one disk.
     #[must_use]
     pub fn in_memory(data_dir: &Path) -> Self {
         Self {

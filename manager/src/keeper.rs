@@ -74,7 +74,7 @@ pub async fn run(
 /// Does what is due. What cannot be done now, such as a demotion without a quorum, holds up nothing else.
 async fn look(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let mut failed = Vec::new();
-    // The group may hold one whose join was cut off before its node was written.
+    // Raft may have a member whose join was interrupted before its node object was written.
     let members = raft.members();
     for node in state.nodes() {
         let member = members.of_node(&node.id.text()).map(|member| member.raft_id);

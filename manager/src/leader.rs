@@ -214,8 +214,8 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, decider: &m
     }
 }
 
-/// Limits steps that decide nothing to a fifth of a core. Each batch of reports makes a step read its whole service, so for a
-/// large service they would otherwise follow each other without a break.
+/// Sleeps for four times the duration of a slow step that made no change, up to `REST_MAX`. Each batch of reports triggers a
+/// step that reads the whole service, so a large service would otherwise keep a core busy.
 async fn rest_after(step: Duration) {
     if step >= SLOW_STEP {
         tokio::time::sleep((step * 4).min(REST_MAX)).await;

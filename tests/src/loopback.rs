@@ -114,7 +114,7 @@ impl Loopback {
         self.directory.join("manager.sock")
     }
 
-    /// Starts a command line, whose words are separated by blanks. The packaged programs are first in its `PATH`.
+    /// Starts a command line, whose arguments are separated by spaces. The packaged programs are first in its `PATH`.
     fn spawn(&self, line: &str) -> io::Result<Process> {
         let mut words = line.split_whitespace();
         let path = format!(

@@ -290,7 +290,7 @@ impl Work {
         }
     }
 
-    /// Acknowledges a newer set whose view is the `applied` one. A round would find nothing to do, at a cost for every peer.
+    /// Acknowledges new assignments without a round if their view is already applied. A round takes time for every peer.
     fn acknowledge_if_unchanged(&self, applied: Option<&Arc<View>>) -> bool {
         let Wish::Keep { view, index } = self.wishes.borrow().clone() else {
             return false;

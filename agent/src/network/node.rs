@@ -83,7 +83,7 @@ enum Shown {
     Clear,
 }
 
-/// Everything that the kernel's desired state is computed from.
+/// The inputs of the kernel's desired state.
 #[derive(PartialEq, Eq)]
 struct Inputs {
     view: Arc<View>,

@@ -112,7 +112,7 @@ async fn print_tasks(
         (row.service, (number, node, row.task.plan.slot), item)
     };
     let mut rows = session.cluster().await?.map_tasks(list.filters, keep).await?;
-    // Slots in order, and in each the newest first: the rest is its history. Ids sort by age.
+    // Sorted by service and slot, with the newest task of a slot first. Task ids sort by age.
     rows.sort_unstable_by(|(service, slot, item), (other_service, other_slot, other)| {
         let by_service = if service == other_service {
             Ordering::Equal

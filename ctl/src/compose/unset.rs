@@ -49,7 +49,7 @@ pub(super) fn find(tree: &Node, reader: &Reader<'_>) -> Vec<UnsetUse> {
     uses
 }
 
-/// The configs whose `content` has such a use, each with the variable.
+/// The configs whose `content` uses an unset variable, as pairs of config key and variable.
 pub(super) fn find_in_configs(tree: &Node, reader: &Reader<'_>) -> Vec<(String, String)> {
     let configs = tree.as_map().and_then(|root| root.get("configs"));
     let unset = |(key, body): (&str, &Node)| {

@@ -9,7 +9,7 @@ use super::handle::{REACHABLE_WITHIN, RaftHandle};
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(4);
 /// Extra time for a manager that has never responded, because managers often start together.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
-/// A leader that nobody can connect to hands over after so many checks in a row, one per second.
+/// Failed checks in a row, one per second, after which an unreachable leader hands over.
 const SHUT_IN_CHECKS: u32 = 3;
 
 /// Hands the leadership over while no other manager can connect to this one. Raft keeps such a leader, because its own

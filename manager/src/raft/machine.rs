@@ -5,7 +5,7 @@
 use std::fmt;
 use std::io::{self, Read, Write};
 
-/// Encodes what was cloned into a writer. Runs on a thread of its own, off the path of entries.
+/// Encodes a cloned state into a writer. Runs on its own thread, so entries are applied meanwhile.
 pub type Frozen = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// What the log drives. Deterministic: the same entries in the same order give the same state and the same answers on

@@ -73,7 +73,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     std::future::pending().await
 }
 
-/// Joins the cluster and starts the agent's loop. Returns what its session needs.
+/// Joins the cluster and starts the agent's loop. Returns the link for its session.
 async fn start(
     root: &Path,
     hostname: String,

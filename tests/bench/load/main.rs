@@ -1,6 +1,6 @@
 //! Measures the control plane under load: three packaged managers with Raft, fsync and mTLS, all on one machine.
 //!
-//! The benchmark runs in a network namespace of its own, so nothing leaves loopback. It asserts no time.
+//! The benchmark runs in a network namespace of its own, so all traffic stays on loopback. It asserts no time.
 
 mod agents;
 mod etcd;

@@ -109,7 +109,7 @@ impl Seen {
         self.unreachable_managers = nodes;
     }
 
-    /// Changes whenever a ready node's deadline may have moved forward. A heartbeat only postpones it, and changes nothing here.
+    /// Changes whenever a ready node's deadline may have become earlier. A heartbeat only postpones a deadline, and does not count.
     #[must_use]
     pub fn revision(&self) -> (Timestamp, u64) {
         (self.led_since, self.changes)
