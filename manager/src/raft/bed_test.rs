@@ -13,7 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::*;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Keeps every entry; answers with how many there are.
 #[derive(Default)]

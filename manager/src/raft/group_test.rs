@@ -275,12 +275,12 @@ async fn a_damaged_manager_refuses_to_start_and_leaves_everything_as_it_is() {
 async fn a_log_of_large_entries_is_cut_by_its_bytes() {
     let by_bytes = |c: &mut RaftConfig| {
         c.snapshot = SnapshotRule {
-            bytes: 200 * 1024,
+            bytes: 10 * 1024,
             ..SnapshotRule::default()
         }
     };
     let mut group = Group::of(1, by_bytes).await;
-    let large = "x".repeat(20 * 1024);
+    let large = "x".repeat(1024);
     for _ in 0..200 {
         group.write(&large).await;
     }

@@ -226,21 +226,26 @@ async fn watch_size(raft: Raft, mut applied: watch::Receiver<Applied>, limit_byt
     }
 }
 
+/// Builds a snapshot that includes the entry `upto`, and purges the log behind it.
 async fn cut(raft: &Raft, upto: u64) -> Result<(), openraft::errors::Fatal<Types>> {
-    raft.trigger().snapshot().await?;
-    let mut metrics = raft.metrics();
-    // A disk that is full may put it off; another round asks again.
-    let done = async {
-        while metrics.borrow_watched().snapshot.is_none_or(|s| s.index < upto)
-            && metrics.changed().await.is_ok()
-        {}
-    };
-    if tokio::time::timeout(SNAPSHOT_WAIT, done).await.is_ok() {
-        raft.trigger()
-            .purge_log(upto.saturating_sub(KEPT_LARGE_ENTRIES))
-            .await?;
+    loop {
+        let newest = raft.metrics().borrow_watched().snapshot;
+        if let Some(snapshot) = newest.filter(|snapshot| snapshot.index >= upto) {
+            let purged = snapshot.index.saturating_sub(KEPT_LARGE_ENTRIES);
+            return raft.trigger().purge_log(purged).await;
+        }
+        // openraft ignores the trigger while it builds an older snapshot, so it is repeated after that one.
+        raft.trigger().snapshot().await?;
+        let wait = raft.wait(Some(SNAPSHOT_WAIT));
+        if wait
+            .metrics(|now| now.snapshot != newest, "a snapshot")
+            .await
+            .is_err()
+        {
+            // A full disk can delay the snapshot. The caller tries again.
+            return Ok(());
+        }
     }
-    Ok(())
 }
 
 async fn look_at_disk(disk: Arc<Disk>) {
