@@ -15,7 +15,7 @@ use super::{LeaderHandle, chunks, run, wait};
 use crate::decider::{Decide, Decider};
 use crate::machine::StateMachine;
 use crate::raft::bed_test::{self, PATIENCE, eventually};
-use crate::raft::{self, Dial, DialError, Manager, RaftConfig, RaftHandle};
+use crate::raft::{self, Dial, DialError, Manager, RaftConfig, RaftHandle, RaftRuntime};
 
 struct Nobody;
 
@@ -170,4 +170,28 @@ fn a_large_step_is_written_in_pieces_in_its_order() {
     assert!(pieces.len() == 3 && pieces.iter().all(|piece| piece.len() <= 250));
     assert_eq!(pieces.concat(), groups);
     assert!(chunks(Vec::new()).is_empty());
+}
+
+#[tokio::test]
+async fn raft_commits_while_the_runtime_of_the_api_is_blocked() {
+    let dir = tempfile::tempdir().unwrap();
+    let (config, machine) = (RaftConfig::new(dir.path()), Arc::new(StateMachine::new()));
+    let (_runtime, raft) = RaftRuntime::start(config, machine, Arc::new(Nobody))
+        .await
+        .unwrap();
+    raft.initialize("n", "127.0.0.1:1").await.unwrap();
+    eventually("it leads", || raft.leadership_now().may_decide()).await;
+    // This test has one thread, and the loop never yields it.
+    let (mut proposal, began) = (
+        std::pin::pin!(raft.propose(Vec::new())),
+        std::time::Instant::now(),
+    );
+    while futures::FutureExt::now_or_never(tokio::task::unconstrained(&mut proposal))
+        .map(Result::unwrap)
+        .is_none()
+    {
+        assert!(began.elapsed() < PATIENCE, "nothing was committed");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    raft.shutdown().await;
 }

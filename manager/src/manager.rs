@@ -37,7 +37,7 @@ use crate::leader::{self, LeaderHandle};
 use crate::machine::{Reply, StateMachine};
 use crate::observe;
 use crate::peers::Peers;
-use crate::raft::{self, OpenError, ProposeError, RaftConfig, RaftHandle};
+use crate::raft::{self, OpenError, ProposeError, RaftConfig, RaftHandle, RaftRuntime};
 use crate::recovery;
 use crate::watchman::watchman;
 
@@ -114,6 +114,7 @@ pub struct Manager {
     pub ca: CaService,
     config: ManagerConfig,
     tasks: Tasks,
+    _raft_runtime: RaftRuntime,
 }
 
 impl std::fmt::Debug for Manager {
@@ -150,7 +151,7 @@ impl Manager {
         log.unlock.clone_from(&config.unlock);
         log.alone = recovery::ordered(&config.state_dir).map_err(StartError::Recovery)?;
         let recovers = log.alone.is_some();
-        let raft = raft::start(log, machine.clone(), Arc::new(peers.clone())).await?;
+        let (raft_runtime, raft) = RaftRuntime::start(log, machine.clone(), Arc::new(peers.clone())).await?;
         let ca = CaService::new(
             identity,
             raft.clone(),
@@ -166,6 +167,7 @@ impl Manager {
             ca,
             config,
             tasks: Tasks::default(),
+            _raft_runtime: raft_runtime,
         };
         if recovers {
             manager.recover().await.map_err(StartError::Recovery)?;
