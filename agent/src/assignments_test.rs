@@ -92,7 +92,8 @@ fn a_view_of_networks_comes_whole_and_changes_by_what_is_named() {
         prefix: None,
     };
     let mut view = View::new(node(1), overlay);
-    view.peers = [1, 2].map(|number| (node(number), peer(number))).into();
+    view.peers
+        .extend([1, 2].map(|number| (node(number), peer(number))));
     let mut set = with_two_tasks();
     let mut next = update(11, vec![]);
     next.view = Some(ViewChange::whole(&view));

@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
@@ -20,8 +22,8 @@ pub struct View {
     pub overlay: Overlay,
     /// Which of the peers this node is.
     pub node: NodeId,
-    /// All nodes, this one too.
-    pub peers: BTreeMap<NodeId, Peer>,
+    /// All nodes, including this one. The leader has a view per node, and they share this map.
+    pub peers: OrdMap<NodeId, Peer>,
     /// Networks that this node carries or sends to.
     pub networks: BTreeMap<NetworkId, Network>,
     /// Services on those networks, with ready tasks or without.
@@ -190,11 +192,11 @@ pub struct Parts<K, V> {
 impl View {
     /// A view of a node that has heard of nobody.
     #[must_use]
-    pub const fn new(node: NodeId, overlay: Overlay) -> Self {
+    pub fn new(node: NodeId, overlay: Overlay) -> Self {
         Self {
             overlay,
             node,
-            peers: BTreeMap::new(),
+            peers: OrdMap::new(),
             networks: BTreeMap::new(),
             services: BTreeMap::new(),
             endpoints: BTreeMap::new(),
@@ -219,17 +221,35 @@ impl View {
         ViewChange {
             node: later.node,
             overlay: (self.overlay != later.overlay).then_some(later.overlay),
-            peers: Parts::between(&self.peers, &later.peers),
+            peers: self.peers_change_to(&later.peers),
             networks: Parts::between(&self.networks, &later.networks),
             services: Parts::between(&self.services, &later.services),
             endpoints: Parts::between(&self.endpoints, &later.endpoints),
         }
     }
 
+    /// The changes that turn this view's peers into `later`.
+    #[must_use]
+    pub fn peers_change_to(&self, later: &OrdMap<NodeId, Peer>) -> Parts<NodeId, Peer> {
+        let mut parts = Parts::default();
+        for item in self.peers.diff(later) {
+            match item {
+                DiffItem::Add(id, peer) | DiffItem::Update { new: (id, peer), .. } => {
+                    parts.changed.insert(*id, peer.clone());
+                }
+                DiffItem::Remove(id, _) => parts.removed.push(*id),
+            }
+        }
+        parts
+    }
+
     /// Takes a change in.
     pub fn take(&mut self, change: ViewChange) {
         self.overlay = change.overlay.unwrap_or(self.overlay);
-        change.peers.put_into(&mut self.peers);
+        for id in &change.peers.removed {
+            self.peers.remove(id);
+        }
+        self.peers.extend(change.peers.changed);
         change.networks.put_into(&mut self.networks);
         change.services.put_into(&mut self.services);
         change.endpoints.put_into(&mut self.endpoints);
@@ -256,7 +276,10 @@ impl ViewChange {
         Self {
             node: view.node,
             overlay: Some(view.overlay),
-            peers: Parts::whole(&view.peers),
+            peers: Parts {
+                changed: view.peers.clone().into_iter().collect(),
+                removed: Vec::new(),
+            },
             networks: Parts::whole(&view.networks),
             services: Parts::whole(&view.services),
             endpoints: Parts::whole(&view.endpoints),

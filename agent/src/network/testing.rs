@@ -161,8 +161,8 @@ pub(super) fn encrypt(view: &mut View, n: u8) {
     if let Some(of) = view.networks.get_mut(&network(n)) {
         of.secrecy = Secrecy::Encrypted;
     }
-    for (k, peer) in (1..).zip(view.peers.values_mut()) {
-        peer.key = TunnelKey::from_bytes([k; 32]);
+    for (k, id) in (1..).zip(view.peers.clone().keys()) {
+        view.peers[id].key = TunnelKey::from_bytes([k; 32]);
     }
 }
 
@@ -178,8 +178,8 @@ pub(super) fn host6(k: u16) -> Ipv6Addr {
 pub(super) fn widen(view: &mut View, n: u8) {
     let prefix = Some(PREFIX.parse().expect("a prefix"));
     view.overlay.prefix = prefix;
-    for (k, peer) in (1..).zip(view.peers.values_mut()) {
-        peer.ipv6 = Some([host6(k)].into());
+    for (k, id) in (1..).zip(view.peers.clone().keys()) {
+        view.peers[id].ipv6 = Some([host6(k)].into());
     }
     if let Some(of) = view.networks.get_mut(&network(n)) {
         of.prefix = prefix;

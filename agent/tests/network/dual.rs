@@ -42,7 +42,8 @@ pub(crate) fn widened(mut view: View) -> View {
     for network in view.networks.values_mut() {
         network.prefix = Some(prefix());
     }
-    for peer in view.peers.values_mut() {
+    for id in view.peers.clone().keys() {
+        let peer = &mut view.peers[id];
         let [.., last] = peer.host.octets();
         let own = format!("fd99::{last}").parse().expect("an address");
         peer.ipv6 = Some([own].into());

@@ -28,8 +28,8 @@ pub(crate) fn key(at: usize) -> PrivateKey {
 pub(crate) fn sealed(at: usize) -> View {
     let mut view = cluster(at, &READY);
     view.networks.get_mut(&network(1)).expect("it is there").secrecy = Secrecy::Encrypted;
-    for (at, peer) in view.peers.values_mut().enumerate() {
-        peer.key = Some(key(at).public());
+    for (at, id) in view.peers.clone().keys().enumerate() {
+        view.peers[id].key = Some(key(at).public());
     }
     view
 }

@@ -3,19 +3,18 @@
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_proto::network::{Network, ingress_network, way_out};
-use shoal_proto::node::Node;
 use shoal_proto::overlay::{OVERLAY_IDENTIFIER, OVERLAY_PORT};
 use shoal_proto::placeholder::{Piece, pieces};
 use shoal_proto::prefix::Prefix;
 use shoal_proto::service::{EndpointMode, NetworkTarget, Service, SlotKey, TaskTemplate};
 use shoal_proto::subnet::Subnet;
 use shoal_proto::task::{DesiredState, Task, TaskState};
-use shoal_proto::view::{self, Endpoint, EndpointState, Inside, Outside, Overlay, Peer, Secrecy, View};
+use shoal_proto::view::{self, Endpoint, EndpointState, Inside, Outside, Overlay, Secrecy, View};
 
 use crate::allocator::address::networks_named;
 use crate::orchestrator::evict::is_lost;
@@ -30,8 +29,7 @@ const SHORT_ID_CHARS: usize = 12;
 pub fn view_for(state: &State, node: NodeId) -> View {
     let sight = Sight::of(state, node);
     let mut view = View::new(node, overlay(state));
-    let peers = state.nodes().filter_map(|node| Some((node.id, peer(node)?)));
-    view.peers = peers.collect();
+    view.peers = state.peers().clone();
     for id in sight.services() {
         let Some(service) = state.service(id) else {
             continue;
@@ -99,21 +97,6 @@ fn overlay(state: &State) -> Overlay {
         port: OVERLAY_PORT,
         prefix: state.prefix(),
     }
-}
-
-/// A node that others can send to; one whose agent never spoke has no end of the tunnel.
-fn peer(node: &Node) -> Option<Peer> {
-    let Some(IpAddr::V4(host)) = node.status.addr else {
-        return None;
-    };
-    let about = node.status.description.as_ref();
-    Some(Peer {
-        number: node.plan.overlay?,
-        host,
-        name: node.name().into_owned(),
-        key: about.and_then(|about| about.tunnel_key),
-        ipv6: about.and_then(|about| about.ipv6.clone()),
-    })
 }
 
 /// Networks on which published ports lead to tasks, once for each of these.
@@ -394,7 +377,7 @@ impl<'a> Sight<'a> {
 }
 
 /// Whether a view may say something else afterwards, whoever looks. Most of what is written changes none. It is
-/// not asked of the cluster's own rules: after these every view is computed anew.
+/// not asked of the cluster's own rules: after these every view is computed anew. Peers are compared without events.
 pub(super) fn is_told_apart(event: &Event) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Task(before)), Some(Object::Task(after))) => {
@@ -411,9 +394,7 @@ pub(super) fn is_told_apart(event: &Event) -> bool {
                 || before.settings.ingress_ports != after.settings.ingress_ports
                 || before.addresses != after.addresses
         }
-        (Some(Object::Node(before)), Some(Object::Node(after))) => {
-            is_lost(before) != is_lost(after) || peer(before) != peer(after)
-        }
+        (Some(Object::Node(before)), Some(Object::Node(after))) => is_lost(before) != is_lost(after),
         (Some(Object::Network(before)), Some(Object::Network(after))) => {
             // Which addresses rest, and since when a part is not used, is the managers' own matter.
             before.spec != after.spec || before.subnet != after.subnet || parts(before).ne(parts(after))

@@ -2,25 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_proto::id::{NetworkId, NodeId, ServiceId, TaskId};
+use shoal_proto::id::{NetworkId, ServiceId, TaskId};
 use shoal_proto::view::{Endpoint, Parts, View, ViewChange};
 
-use super::{Sight, is_there, peer};
+use super::{Sight, is_there};
 use crate::orchestrator::evict::is_lost;
 use crate::state::{Event, Object, State};
 
 /// Takes what these events changed into the view, and says what that was. They are those that may change a view at all.
 /// None: the node uses other networks than before, and the view is to be computed anew; it is untouched then.
 pub fn follow(view: &mut View, state: &State, events: &[&Event]) -> Option<ViewChange> {
-    let mut change = ViewChange::none(view.node);
-    if events.is_empty() {
-        return Some(change);
-    }
     let sight = Sight::of(state, view.node);
     let is_own = |event: &&Event| event.object().node() == Some(view.node);
     if events.iter().any(is_own) && *sight.carried() != carried(view) {
         return None;
     }
+    let mut change = ViewChange::none(view.node);
+    change.peers = view.peers_change_to(state.peers());
+    view.peers = state.peers().clone();
     let mut touched = Touched::default();
     for event in events {
         if sight.is_concerned(view, event) {
@@ -48,10 +47,6 @@ pub fn follow(view: &mut View, state: &State, events: &[&Event]) -> Option<ViewC
             touched.meshes.extend(was.into_iter().chain(is));
         }
         set(&mut view.endpoints, &mut change.endpoints, id, endpoint);
-    }
-    for id in touched.nodes {
-        let peer = state.node(id).and_then(|node| peer(node));
-        set(&mut view.peers, &mut change.peers, id, peer);
     }
     for id in touched.meshes {
         if sight.uses(view, id) != view.networks.contains_key(&id) {
@@ -83,7 +78,6 @@ struct Touched {
     /// Those of which a task came or went: a service is seen for its tasks, whatever they do.
     peopled: BTreeSet<ServiceId>,
     tasks: BTreeSet<TaskId>,
-    nodes: BTreeSet<NodeId>,
     networks: BTreeSet<NetworkId>,
     /// Those on which published ports lead to another task, or to one less.
     meshes: BTreeSet<NetworkId>,
@@ -103,7 +97,6 @@ impl Touched {
             Object::Service(service) => drop(self.services.insert(service.id)),
             Object::Network(network) => drop(self.networks.insert(network.id)),
             Object::Node(node) => {
-                self.nodes.insert(node.id);
                 let lost = |object: Option<&Object>| match object {
                     Some(Object::Node(node)) => Some(is_lost(node)),
                     _ => None,

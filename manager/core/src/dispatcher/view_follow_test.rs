@@ -295,3 +295,17 @@ fn a_set_that_follows_asks_what_the_set_made_anew_asks() {
         }
     }
 }
+
+#[test]
+fn the_views_of_all_nodes_share_one_map_of_peers() {
+    let mut chaos = Chaos::new(1);
+    let mut followed = view_for(&chaos.fixture.state, chaos.nodes[0]);
+    chaos.node();
+    let change = follow(&mut followed, &chaos.fixture.state, &[]).unwrap();
+    assert!(change.peers.changed.keys().eq(chaos.nodes.last()));
+    assert!(
+        followed
+            .peers
+            .ptr_eq(&view_for(&chaos.fixture.state, chaos.nodes[1]).peers)
+    );
+}

@@ -2,15 +2,17 @@
 //! They follow every write and hold nothing that the tables do not say.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use imbl::OrdMap;
 use shoal_proto::digest::Digest;
 use shoal_proto::id::{NetworkId, NodeId, RevisionId, ServiceId, StackId, TaskId, VolumeId};
+use shoal_proto::node::Node;
 use shoal_proto::object::Kind;
 use shoal_proto::service::{NetworkTarget, Protocol, Revision, SlotKey};
 use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
+use shoal_proto::view::Peer;
 
 use super::object::{Object, ObjectKey};
 use super::table::{Lists, Multi};
@@ -64,6 +66,8 @@ pub(crate) struct Indexes {
     pub(crate) ended_by_network: Multi<NetworkId, (Timestamp, TaskId)>,
     /// Blobs, and the secrets and configs that have a version of that content.
     pub(crate) blob_holders: Multi<Digest, ObjectKey>,
+    /// The nodes that are in the overlay.
+    pub(crate) peers: OrdMap<NodeId, Peer>,
 }
 
 impl Indexes {
@@ -110,6 +114,7 @@ impl Indexes {
                     self.each_place(is, Edit::Insert);
                 }
             }
+            (Object::Node(was), Object::Node(is)) if peer_of(was) == peer_of(is) => {}
             _ => {
                 self.remove(before);
                 self.insert(after);
@@ -129,6 +134,7 @@ impl Indexes {
                 }
                 self.each_place(task, edit);
             }
+            Object::Node(node) => edit.on_entry(&mut self.peers, node.id, peer_of(node)),
             Object::Revision(revision) => {
                 edit.on(
                     &mut self.revisions_by_service,
@@ -204,6 +210,21 @@ impl Indexes {
     }
 }
 
+/// A node's end of the overlay. A node whose agent has never connected has none.
+fn peer_of(node: &Node) -> Option<Peer> {
+    let Some(IpAddr::V4(host)) = node.status.addr else {
+        return None;
+    };
+    let about = node.status.description.as_ref();
+    Some(Peer {
+        number: node.plan.overlay?,
+        host,
+        name: node.name().into_owned(),
+        key: about.and_then(|about| about.tunnel_key),
+        ipv6: about.and_then(|about| about.ipv6.clone()),
+    })
+}
+
 fn is_placed_alike(was: &Task, is: &Task) -> bool {
     let ended = |task: &Task| task.status.state.is_terminal().then_some(task.status.since);
     was.plan.node == is.plan.node && was.plan.addresses == is.plan.addresses && ended(was) == ended(is)
@@ -222,6 +243,14 @@ impl Edit {
             (Self::Insert, None) => drop(index.insert(key, 1)),
             (Self::Remove, Some(count @ 2..)) => *count -= 1,
             (Self::Remove, _) => drop(index.remove(&key)),
+        }
+    }
+
+    fn on_entry<K: Ord + Copy, V: Clone>(self, index: &mut OrdMap<K, V>, key: K, value: Option<V>) {
+        match (self, value) {
+            (Self::Insert, Some(value)) => drop(index.insert(key, value)),
+            (Self::Remove, Some(_)) => drop(index.remove(&key)),
+            (_, None) => {}
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
+use imbl::OrdMap;
 use shoal_proto::cluster::{Cluster, ClusterSpec};
 use shoal_proto::config::Config;
 use shoal_proto::digest::Digest;
@@ -19,6 +20,7 @@ use shoal_proto::service::{Protocol, Revision, Service, ServiceSpec, Slot, SlotK
 use shoal_proto::stack::Stack;
 use shoal_proto::task::Task;
 use shoal_proto::time::Timestamp;
+use shoal_proto::view::Peer;
 use shoal_proto::volume::Volume;
 
 use super::State;
@@ -27,6 +29,12 @@ use super::index::{fold_name, page_of};
 use super::object::{Object, ObjectKey};
 
 impl State {
+    /// The nodes that are in the overlay.
+    #[must_use]
+    pub fn peers(&self) -> &OrdMap<NodeId, Peer> {
+        &self.indexes.peers
+    }
+
     /// Index of the last applied entry.
     #[must_use]
     pub fn index(&self) -> u64 {
