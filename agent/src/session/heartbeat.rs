@@ -139,7 +139,9 @@ async fn keep_beating(
     let mut client: Option<DispatcherClient<Channel>> = None;
     loop {
         let applied_index = progress.borrow_and_update().applied;
-        let sent = tokio::time::timeout(period, async {
+        // A new leader declares the old leader's node down after two and a half periods. Its agent must have moved by then.
+        let timeout = period * 3 / 2;
+        let sent = tokio::time::timeout(timeout, async {
             let mut connected = match client.take() {
                 Some(connected) => connected,
                 None => {
@@ -178,14 +180,7 @@ async fn keep_beating(
                     return format!("heartbeat to {}: {words}", beat.address);
                 }
             }
-            Err(_) => {
-                misses += 1;
-                if misses >= MISSES_MAX {
-                    return format!("heartbeat to {}: no answer within {period:?}", beat.address);
-                }
-                // The timeout has used up the period. Waiting again would delay the search for a new leader.
-                continue;
-            }
+            Err(_) => return format!("heartbeat to {}: no response within {timeout:?}", beat.address),
         }
         wait(period, applied_index, &mut progress).await;
     }

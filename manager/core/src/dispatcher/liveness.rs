@@ -209,18 +209,22 @@ fn judge_unheard(node: &Node, seen: &Seen, spec: &ClusterSpec, now: Timestamp) -
         return stays(node, None);
     }
     let (led_since, usual_ms) = (seen.led_since(), silence_max_ms(spec));
-    // A host whose manager and agent are both silent has failed, and most likely caused the election.
-    let factor = if seen.is_manager_unreachable(node.id) {
-        1
+    // A host whose manager and agent are both silent has failed, and most likely caused the election. The election counts as
+    // part of its silence. An agent beside a frozen manager leaves it within two and a half periods, and still arrives in time.
+    let failed_host_ms = usual_ms.saturating_sub(spec.heartbeat_period_ms / 2);
+    let limit_ms = if seen.is_manager_unreachable(node.id) {
+        failed_host_ms
     } else {
-        NEW_LEADER_FACTOR
+        // Thousands of agents take longer to reconnect. While they keep arriving, this one may only be waiting for its turn.
+        let arriving_ms =
+            (seen.last_arrival() + spec.heartbeat_period_ms.saturating_mul(2)).ms_since(led_since);
+        usual_ms.saturating_mul(NEW_LEADER_FACTOR).max(arriving_ms)
     };
-    let limit_ms = usual_ms.saturating_mul(factor);
     let deadline = led_since + limit_ms;
     if now >= deadline {
         down(node, limit_ms)
     } else {
-        let early = Some(led_since + usual_ms).filter(|at| node.plan.manager.is_some() && *at > now);
+        let early = Some(led_since + failed_host_ms).filter(|at| node.plan.manager.is_some() && *at > now);
         stays(node, early.or(Some(deadline)))
     }
 }

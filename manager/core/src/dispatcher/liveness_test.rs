@@ -90,10 +90,26 @@ fn a_new_leader_grants_every_node_a_fresh_and_longer_deadline() {
 }
 
 #[test]
-fn a_host_whose_manager_is_silent_too_gets_only_the_usual_deadline() {
+fn the_election_counts_as_silence_of_a_host_whose_manager_is_unreachable() {
     let (mut fixture, node, mut seen) = one_node();
     seen.set_unreachable_managers(vec![node]);
-    fixture.now = fixture.now + silence_max_ms(fixture.state.cluster_spec());
+    fixture.now = fixture.now + 4_999;
+    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Ready);
+    fixture.now = fixture.now + 1;
+    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
+}
+
+#[test]
+fn a_new_leader_waits_while_other_agents_keep_arriving() {
+    let (mut fixture, node, mut seen) = one_node();
+    let (other, session) = (NodeId::new(fixture.now, 7), SessionId::new(fixture.now, 7));
+    fixture.now = fixture.now + 11_000;
+    seen.session_opened(other, session, 1, fixture.now);
+    fixture.now = fixture.now + 3_999;
+    // An agent that keeps reconnecting does not count again.
+    seen.session_opened(other, session, 2, fixture.now);
+    assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Ready);
+    fixture.now = fixture.now + 1;
     assert_eq!(look(&mut fixture, &seen, node).0, NodeState::Down);
 }
 

@@ -16,6 +16,7 @@ use crate::state::State;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seen {
     led_since: Timestamp,
+    last_arrival: Timestamp,
     nodes: OrdMap<NodeId, SeenNode>,
     tasks: OrdMap<TaskId, Progress>,
     unreachable_managers: Vec<NodeId>,
@@ -96,6 +97,7 @@ impl Seen {
     pub fn new(now: Timestamp) -> Self {
         Self {
             led_since: now,
+            last_arrival: now,
             nodes: OrdMap::new(),
             tasks: OrdMap::new(),
             unreachable_managers: Vec::new(),
@@ -125,6 +127,12 @@ impl Seen {
     #[must_use]
     pub fn led_since(&self) -> Timestamp {
         self.led_since
+    }
+
+    /// When a node last opened its first session with this leader.
+    #[must_use]
+    pub fn last_arrival(&self) -> Timestamp {
+        self.last_arrival
     }
 
     /// What was heard of a node; none means: wait.
@@ -158,7 +166,9 @@ impl Seen {
             applied_index,
             period_ms: None,
         };
-        self.nodes.insert(node, seen);
+        if self.nodes.insert(node, seen).is_none() {
+            self.last_arrival = now;
+        }
         self.changes += 1;
     }
 
