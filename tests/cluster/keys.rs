@@ -180,6 +180,7 @@ fn one_manager_goes_on_alone_and_what_it_never_heard_of_runs_until_it_is_purged(
     refuses(first, "shoal-manager recover", 1, "which does not answer")?;
     first.sh("shoal-manager recover --force")?;
     assert_eq!(cluster.list("service ls")?.len(), 1);
+    first.sh("shoal cluster status | grep -E '^node +h3 +(unknown|down)'")?;
     let told = "shoal cluster status 2>&1 | grep 'h1 has tasks that only the lost managers knew'";
     let stray = "docker ps --quiet --filter label=com.docker.swarm.service.name=unheard | grep .";
     first.wait_sh("the stray to be told", SOON, told)?;

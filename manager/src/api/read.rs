@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use shoal_core::dispatcher::seen::Seen;
 use shoal_core::state::State;
 use shoal_core::status;
 use shoal_proto::time::Timestamp;
@@ -37,6 +38,8 @@ pub(crate) struct View {
     pub(crate) age_ms: Option<u64>,
     /// The cluster time at which the view was taken.
     pub(crate) now: Timestamp,
+    /// The sessions at that time. `None` on a follower.
+    pub(crate) seen: Option<Seen>,
 }
 
 impl Api {
@@ -54,6 +57,7 @@ impl Api {
             state: self.inner.machine.state(),
             age_ms: None,
             now: self.inner.leader.now(),
+            seen: self.inner.leader.hear(|seen, _| seen.clone()),
         })
     }
 
@@ -63,6 +67,7 @@ impl Api {
             state: self.inner.machine.state(),
             age_ms: Some(self.inner.forwarding.behind_ms()),
             now: self.inner.leader.now(),
+            seen: self.inner.leader.hear(|seen, _| seen.clone()),
         }
     }
 }
@@ -70,7 +75,9 @@ impl Api {
 impl View {
     /// The health of the objects in this view.
     pub(crate) fn status(&self) -> status::Status<'_> {
-        status::Status::new(&self.state, self.now).with_age(self.age_ms.unwrap_or(0))
+        status::Status::new(&self.state, self.now)
+            .with_age(self.age_ms.unwrap_or(0))
+            .with_sessions(self.seen.as_ref())
     }
 
     pub(crate) fn index(&self) -> u64 {

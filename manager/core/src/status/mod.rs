@@ -21,6 +21,7 @@ use shoal_proto::time::Timestamp;
 
 pub use self::cluster::{ClusterHealth, ManagerReport, Quorum};
 pub use self::service::ServiceStatus;
+use crate::dispatcher::seen::Seen;
 use crate::stack::live_services;
 use crate::state::State;
 use crate::text;
@@ -31,6 +32,7 @@ pub struct Status<'a> {
     state: &'a State,
     now: Timestamp,
     unconfirmed_since: Option<Timestamp>,
+    seen: Option<&'a Seen>,
 }
 
 impl<'a> Status<'a> {
@@ -41,6 +43,7 @@ impl<'a> Status<'a> {
             state,
             now,
             unconfirmed_since: None,
+            seen: None,
         }
     }
 
@@ -54,6 +57,12 @@ impl<'a> Status<'a> {
         }
     }
 
+    /// Adds the leader's sessions. A node that was ready under an earlier leader is `unknown` until it reconnects.
+    #[must_use]
+    pub const fn with_sessions(self, seen: Option<&'a Seen>) -> Self {
+        Self { seen, ..self }
+    }
+
     /// Replaces `health` by `unknown` if the state cannot be confirmed.
     fn confirmed(&self, health: Health) -> Health {
         self.unconfirmed_since.map_or(health, |since| {
@@ -65,6 +74,15 @@ impl<'a> Status<'a> {
     #[must_use]
     pub fn node(&self, node: &Node) -> Health {
         let (status, since) = (&node.status, node.status.since);
+        if let Some(seen) = self.seen
+            && status.state == NodeState::Ready
+            && seen.node(node.id).is_none()
+        {
+            return HealthState::Unknown.because(
+                "its agent has not connected to the new leader yet",
+                seen.led_since(),
+            );
+        }
         let network = status
             .description
             .as_ref()

@@ -1,10 +1,11 @@
 use shoal_proto::health::HealthState::{self, Degraded, Down, Healthy, Paused, Unknown, Updating};
-use shoal_proto::id::ServiceId;
+use shoal_proto::id::{ServiceId, SessionId};
 use shoal_proto::service::{Crashes, Mode, Slot, SlotKey, TaskTemplate};
 use shoal_proto::task::TaskState;
 use shoal_proto::update::RolloutState;
 
 use super::{ManagerReport, ServiceStatus, Status};
+use crate::dispatcher::seen::Seen;
 use crate::fixture::{Fixture, data};
 use crate::ids::IdSource;
 use crate::leader::Leader;
@@ -171,4 +172,19 @@ fn a_node_with_a_full_disk_is_degraded_and_gets_no_tasks() {
             .state,
         Degraded
     );
+}
+
+#[test]
+fn a_node_is_unknown_until_it_connects_to_a_new_leader() {
+    let mut fixture = Fixture::new();
+    let node = fixture.node();
+    let health = |seen: &Seen| {
+        let status = Status::new(&fixture.state, fixture.now).with_sessions(Some(seen));
+        let of_node = status.node(fixture.state.node(node).unwrap());
+        (of_node.state, status.cluster(&managers(1, 1)).health.state)
+    };
+    let mut seen = Seen::new(fixture.now);
+    assert_eq!(health(&seen), (Unknown, Degraded));
+    seen.session_opened(node, SessionId::new(fixture.now, 1), 1, fixture.now);
+    assert_eq!(health(&seen), (Healthy, Healthy));
 }

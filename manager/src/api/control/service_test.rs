@@ -56,6 +56,7 @@ fn a_new_service_on_every_node_wants_a_task_on_each_that_takes_one() {
         state: state.into(),
         age_ms: None,
         now,
+        seen: None,
     };
     let told = row(&view, view.state.service_named("agent").unwrap());
     assert_eq!((told.running_tasks, told.desired_tasks), (0, 2));
