@@ -9,7 +9,7 @@ use prost::bytes::Buf as _;
 use prost::encoding::{self, DecodeContext, WireType};
 use prost::{Message, Name};
 use tonic::Status;
-use tonic::codec::{Codec, DecodeBuf, Decoder};
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use tonic_prost::ProstEncoder;
 
 use crate::level;
@@ -194,6 +194,11 @@ fn decode<M: Name + Default>(bytes: &[u8]) -> Result<M, Status> {
     }
 }
 
+/// A stream keeps its buffers for as long as it is open, and the leader has one stream per agent. They grow on demand.
+fn small_buffers() -> BufferSettings {
+    BufferSettings::new(512, 32 * 1024)
+}
+
 /// The codec of all services. It refuses an operator's request that has unknown fields.
 #[derive(Debug)]
 pub struct StrictCodec<T, U>(PhantomData<(T, U)>);
@@ -211,7 +216,7 @@ impl<T: Message + 'static, U: Name + Default + 'static> Codec for StrictCodec<T,
     type Decoder = Self;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::new(Default::default())
+        ProstEncoder::new(small_buffers())
     }
 
     fn decoder(&mut self) -> Self {
@@ -225,6 +230,10 @@ impl<T, U: Name + Default> Decoder for StrictCodec<T, U> {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
         decode(&buffer.copy_to_bytes(buffer.remaining())).map(Some)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use shoal_core::dispatcher::assignment::{AssignmentSet, assignments_for};
 use shoal_core::dispatcher::liveness::silence_max_ms;
 use shoal_core::dispatcher::news::News;
@@ -35,7 +35,8 @@ const REDIRECT_WAIT: Duration = Duration::from_millis(1_500);
 const FOLLOWS_PER_S: f64 = 1_000.0;
 const FOLLOW_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-type Out = mpsc::Sender<Result<wire::SessionDown, Status>>;
+/// Messages are boxed, because a channel allocates room for 32 of them at once.
+type Out = mpsc::Sender<Result<Box<Message>, Status>>;
 
 /// Begins a session, or says where the leader is.
 pub(super) async fn open(
@@ -88,8 +89,10 @@ pub(super) async fn open(
     };
     let running = Session::new(inbox, out, place, leads);
     tracing::info!(%node, %session, epoch, hostname = hello.description.hostname, "session begins");
-    tokio::spawn(running.run(hello, warnings, from, orders));
-    Ok(Box::pin(ReceiverStream::new(down)))
+    tokio::spawn(running.run(Box::new(hello), warnings, from, orders));
+    Ok(ReceiverStream::new(down)
+        .map_ok(|message| wrapped(*message))
+        .boxed())
 }
 
 /// Until this manager leads in another term, or not at all.
@@ -150,10 +153,13 @@ async fn redirect(api: &Api) -> Message {
 }
 
 async fn redirected(api: &Api) -> Down<wire::SessionDown> {
-    let only = wire::SessionDown {
-        message: Some(redirect(api).await),
-    };
-    futures::stream::iter([Ok(only)]).boxed()
+    futures::stream::iter([Ok(wrapped(redirect(api).await))]).boxed()
+}
+
+fn wrapped(message: Message) -> wire::SessionDown {
+    wire::SessionDown {
+        message: Some(message),
+    }
 }
 
 /// Why a session ends.
@@ -209,12 +215,13 @@ impl Session {
 
     async fn run(
         mut self,
-        hello: Hello,
+        hello: Box<Hello>,
         warnings: Vec<String>,
         mut from: Streaming<wire::SessionUp>,
-        mut orders: mpsc::Receiver<Message>,
+        mut orders: mpsc::Receiver<Box<Message>>,
     ) {
-        let end = match self.begin(hello, warnings).await {
+        // Boxed, so that its state is freed for the rest of the session.
+        let end = match Box::pin(self.begin(*hello, warnings)).await {
             Ok(()) => self.serve(&mut from, &mut orders).await,
             Err(end) => end,
         };
@@ -228,12 +235,7 @@ impl Session {
             End::Last(message) => {
                 tracing::info!(%node, %session, "session ends: {message:?}");
                 // An agent that is gone already needs no last word.
-                let _gone = self
-                    .out
-                    .send(Ok(wire::SessionDown {
-                        message: Some(*message),
-                    }))
-                    .await;
+                let _gone = self.out.send(Ok(message)).await;
             }
             End::Refused(status) => {
                 tracing::warn!(%node, %session, "session ends: {}", status.message());
@@ -278,7 +280,7 @@ impl Session {
     async fn serve(
         &mut self,
         from: &mut Streaming<wire::SessionUp>,
-        orders: &mut mpsc::Receiver<Message>,
+        orders: &mut mpsc::Receiver<Box<Message>>,
     ) -> End {
         let mut applied = self.api().inner.machine.applied();
         let stop = self.api().inner.stop.clone();
@@ -297,7 +299,7 @@ impl Session {
                     }
                     Err(_) => Err(End::Gone),
                 },
-                order = orders.recv() => self.pass(order).await,
+                order = orders.recv() => self.pass(order.map(|order| *order)).await,
                 () = ended(&mut leads, term) => Err(End::Moved),
                 () = stop.cancelled() => Err(End::Moved),
                 () = self.out.closed() => Err(End::Gone),
@@ -409,10 +411,7 @@ impl Session {
     }
 
     async fn send(&self, message: Message) -> Result<(), End> {
-        let down = wire::SessionDown {
-            message: Some(message),
-        };
-        self.out.send(Ok(down)).await.map_err(|_| End::Gone)
+        self.out.send(Ok(Box::new(message))).await.map_err(|_| End::Gone)
     }
 
     fn agent_level(&self) -> u32 {

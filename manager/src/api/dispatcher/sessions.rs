@@ -32,7 +32,7 @@ struct Live {
     session: SessionId,
     place: Place,
     heard_at: Instant,
-    orders: mpsc::Sender<wire::session_down::Message>,
+    orders: mpsc::Sender<Box<wire::session_down::Message>>,
     warnings: Vec<String>,
     /// Tasks with a container there that were forgotten in a recovery.
     strays: BTreeMap<TaskId, String>,
@@ -56,7 +56,7 @@ impl Sessions {
         session: SessionId,
         place: Place,
         silence_max: Duration,
-    ) -> Result<mpsc::Receiver<wire::session_down::Message>, Status> {
+    ) -> Result<mpsc::Receiver<Box<wire::session_down::Message>>, Status> {
         let mut all = self.lock();
         if let Some(live) = all.get(&node) {
             let same = live.place.machine == place.machine
@@ -165,7 +165,7 @@ impl Sessions {
         let orders = self.lock().get(&node).map(|live| live.orders.clone());
         let orders =
             orders.ok_or_else(|| Status::failed_precondition(format!("node {node} has no session here")))?;
-        orders.try_send(word).map_err(|error| match error {
+        orders.try_send(Box::new(word)).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Status::resource_exhausted(format!(
                 "node {node}: {ORDERS_MAX} words wait for its agent already"
             )),
