@@ -89,19 +89,22 @@ async fn remove(cluster: &mut Cluster, node: &str, args: &RmArgs) -> anyhow::Res
     tokio::select! {
         biased;
         ended = request => ended,
-        Err(error) = observe(&mut observer, &id, args.wait) => {
+        Err(error) = observe(&mut observer, &id, args) => {
             Err(Ends::with(exit::of(&error), format!("{error:#}; `shoal node rm --cancel {node}` cancels the removal")))
         }
     }
 }
 
-/// Shows the drain. Only ends with a timeout or an interruption.
-async fn observe(cluster: &mut Cluster, id: &str, wait: WaitArgs) -> anyhow::Result<()> {
+/// Shows the drain. A forced removal has none. Only ends with a timeout or an interruption.
+async fn observe(cluster: &mut Cluster, id: &str, args: &RmArgs) -> anyhow::Result<()> {
     sleep(POLL_INTERVAL).await;
-    match wait::services(cluster, vec![id.to_owned()], Goal::Drained, wait).await {
-        Err(error) if matches!(exit::of(&error), Exit::TimedOut | Exit::Interrupted) => Err(error),
-        _ => timed::within(Some(wait.timeout_ms()), std::future::pending()).await,
+    if !args.force
+        && let Err(error) = wait::services(cluster, vec![id.to_owned()], Goal::Drained, args.wait).await
+        && matches!(exit::of(&error), Exit::TimedOut | Exit::Interrupted)
+    {
+        return Err(error);
     }
+    timed::within(Some(args.wait.timeout_ms()), std::future::pending()).await
 }
 
 /// Waits until the node is gone. A leader that is removed responds early, with a warning.

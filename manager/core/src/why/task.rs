@@ -77,13 +77,19 @@ pub(super) fn volume_fixes(look: &Look<'_>, task: &Task) -> Vec<Fix> {
     let remove_node = state
         .node(home)
         .map(|_| format!("shoal node rm --force {}", words::node_for_command(state, home)));
+    let unless_it_returns = state
+        .node(home)
+        .map(|_| format!("if node {node} does not return, "))
+        .unwrap_or_default();
     let start_empty = remove_node
         .into_iter()
         .chain([format!("shoal volume rm --force --node {home} {list}")])
         .chain(unpin);
     vec![
         fix(
-            format!("if node {node} does not return, restore {list} from a backup"),
+            format!(
+                "{unless_it_returns}restore {list} from a backup, or from an old copy if `shoal volume ls` shows one"
+            ),
             restore.collect(),
         ),
         fix(
