@@ -1,5 +1,6 @@
 //! Deploys that must do exactly what their files say, or refuse.
 
+use std::process::Command;
 use std::time::Duration;
 
 use shoal_tests::bed::{Output, Result};
@@ -23,6 +24,7 @@ shoal_tests::scenarios!(
         a_directory_is_shipped_and_its_change_rolls_the_service,
         templates_and_hostnames_work_on_every_node,
         foreign_text_stays_text,
+        compose_reads_what_stack_config_prints,
     ]
 );
 
@@ -358,5 +360,27 @@ services:
             .ok("service inspect --pretty text_long")?
             .contains("  Name: text_long")
     );
+    Ok(())
+}
+
+/// Checks every file of `tests/compose/cases` that both programs accept.
+fn compose_reads_what_stack_config_prints(cluster: &Cluster) -> Result<()> {
+    let host = cluster.bed.host(1);
+    host.apt_install("docker-compose")?;
+    let cases = Command::new("tar")
+        .args(["-C", env!("CARGO_MANIFEST_DIR"), "-c", "compose/cases"])
+        .output()
+        .expect("tar runs");
+    host.put("/root/cases.tar", cases.stdout)?;
+    let script = r#"cd /root && tar -xf cases.tar && for case in /root/compose/cases/*; do
+        cd "$case"
+        shoal stack config -c compose.yaml >/root/printed.yaml 2>/dev/null || continue
+        docker-compose -f compose.yaml config --quiet 2>/dev/null || continue
+        docker-compose -f - config --quiet </root/printed.yaml || { echo "refused: $case"; exit 1; }
+        echo "$case"
+    done"#;
+    let output = host.exec_within(SOON, script)?;
+    assert_ends(&output, 0, &[]);
+    assert!(output.stdout.lines().count() >= 30, "{}", output.text());
     Ok(())
 }

@@ -1,0 +1,3 @@
+services:
+  app: {image: app, depends_on: [db], environment: [PASSED]}
+  db: {image: db}
