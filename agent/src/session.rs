@@ -174,11 +174,11 @@ pub async fn run(link: Link, mut stop: watch::Receiver<bool>) -> Ended {
 async fn sessions(link: &Link, beats: &heartbeat::Beats, described: &describe::Described) -> String {
     let (mut backoff, mut said) = (Backoff::new(), Said::default());
     let mut hint: Option<String> = None;
+    let mut previous: Option<String> = None;
     let mut redirects = 0;
     loop {
         let mut tried = Vec::new();
-        let order: Vec<String> = hint.take().into_iter().chain(link.candidates()).collect();
-        for address in order {
+        for address in dial_order(hint.take(), link.candidates(), previous.as_ref()) {
             if tried.contains(&address) {
                 continue;
             }
@@ -187,6 +187,7 @@ async fn sessions(link: &Link, beats: &heartbeat::Beats, described: &describe::D
                 (backoff, redirects) = (Backoff::new(), 0);
                 said.forget();
                 tried.clear();
+                previous = Some(address.clone());
             }
             tried.push(address.clone());
             match after(link, &mut said, &address, over).await {
@@ -205,6 +206,12 @@ async fn sessions(link: &Link, beats: &heartbeat::Beats, described: &describe::D
             tokio::time::sleep(Duration::from_millis(wait_ms)).await;
         }
     }
+}
+
+/// The manager of the previous session comes last. Its host may be dead, and a dial would take the whole connect timeout.
+fn dial_order(leader: Option<String>, mut managers: Vec<String>, previous: Option<&String>) -> Vec<String> {
+    managers.sort_by_key(|address| Some(address) == previous);
+    leader.into_iter().chain(managers).collect()
 }
 
 /// What follows from the end of a session.
@@ -261,4 +268,17 @@ async fn session(
     link.contents.set(None);
     link.show(|shown| shown.manager.clear());
     (over, pump.welcomed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::dial_order;
+
+    #[test]
+    fn the_manager_of_the_lost_session_is_dialled_last_unless_it_still_leads() {
+        let managers = ["a", "b", "c"].map(str::to_owned).to_vec();
+        let previous = Some(&managers[0]);
+        assert_eq!(dial_order(None, managers.clone(), previous), ["b", "c", "a"]);
+        assert_eq!(dial_order(previous.cloned(), managers.clone(), previous)[0], "a");
+    }
 }
