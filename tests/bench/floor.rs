@@ -1,12 +1,16 @@
 //! What the Engines alone need for the same containers, asked over their sockets without any scheduler: nothing that uses
 //! them can be faster.
 //!
-//! The containers are on a dual-stack bridge network, the least that gives a task its own address, IPv6 and isolation. On such
-//! a network the Engine runs `iptables` ten times per container, for its embedded DNS server.
+//! The containers are on a dual-stack bridge network with the options that the agent uses: the least that gives a task its own
+//! address, IPv6 and isolation. On such a network the Engine runs `iptables` ten times per container, for its embedded DNS
+//! server. One `curl` makes many requests, so that starting processes adds little to the time.
 
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use anyhow::Result;
+use serde_json::json;
 use shoal_tests::bed::{Bed, Host};
 
 use crate::containers::{Of, now_s, until_count, until_started};
@@ -14,17 +18,15 @@ use crate::containers::{Of, now_s, until_count, until_started};
 const OF: Of = Of::Service("floor");
 /// Containers that one host makes at the same time.
 const AT_ONCE: usize = 4;
+const BRIDGE: &str = "com.docker.network.bridge.";
+/// The API of Engine 28, which adds firewall rules for every container unless the network is `nat-unprotected`.
+const API_UNPROTECTED: u32 = 48;
 
 /// Seconds to start so many containers, spread over the hosts.
 pub(crate) fn create(bed: &Bed, count: usize) -> Result<f64> {
     create_network(bed)?;
     let since = now_s();
-    on_all(bed, (count, 0), |host, share| {
-        host.sh(&format!(
-            "seq {share} | xargs -P {AT_ONCE} -I @ sh -c '{}'",
-            start_one()
-        ))
-    })?;
+    on_all(bed, (count, 0), |host, share| start_all(host, 0..share))?;
     let took = until_started(bed, OF, (since, count))?;
     clean(bed)?;
     Ok(took)
@@ -35,22 +37,14 @@ pub(crate) fn update(bed: &Bed) -> Result<f64> {
     const ALL: usize = 20;
     const BATCH: usize = 5;
     create_network(bed)?;
-    on_all(bed, (ALL, 0), |host, share| {
-        host.sh(&format!(
-            "seq {share} | xargs -P {AT_ONCE} -I @ sh -c '{}'",
-            start_one()
-        ))
-    })?;
+    on_all(bed, (ALL, 0), |host, share| start_all(host, 0..share))?;
+    let replaced: Vec<AtomicUsize> = bed.hosts().iter().map(|_| AtomicUsize::new(0)).collect();
     let since = now_s();
     for batch in 0..ALL / BATCH {
         on_all(bed, (BATCH, batch), |host, share| {
-            let old = format!("docker ps -q --filter label={} | tail -n {share}", OF.label());
-            let replace = format!(
-                "{0} -X POST http://d/containers/@/stop && {0} -X DELETE http://d/containers/@ && {1}",
-                curl(),
-                start_one()
-            );
-            host.sh(&format!("{old} | xargs -P {share} -I @ sh -c '{replace}'"))
+            let first = replaced[host.number() - 1].fetch_add(share, Ordering::Relaxed);
+            let replace = |old| [&remove(old)[..], &start(old + ALL)].concat();
+            send(host, (first..first + share).map(replace))
         })?;
     }
     let took = until_started(bed, OF, (since, ALL))?;
@@ -60,27 +54,62 @@ pub(crate) fn update(bed: &Bed) -> Result<f64> {
 
 fn create_network(bed: &Bed) -> Result<()> {
     for host in bed.hosts() {
-        host.sh("docker network create --ipv6 --subnet 172.30.0.0/24 --subnet fd00:f1::/64 floor")?;
+        let mut options = vec!["enable_ip_masquerade=false"];
+        if host.engine_api()? >= API_UNPROTECTED {
+            options.extend([
+                "gateway_mode_ipv4=nat-unprotected",
+                "gateway_mode_ipv6=nat-unprotected",
+            ]);
+        }
+        host.sh(&format!(
+            "docker network create --ipv6 --subnet 172.30.0.0/24 --subnet fd00:f1::/64 -o {BRIDGE}{} floor",
+            options.join(&format!(" -o {BRIDGE}"))
+        ))?;
     }
     Ok(())
 }
 
-fn curl() -> &'static str {
-    "curl -sf -o /dev/null --unix-socket /var/run/docker.sock"
+fn start_all(host: &Host, numbers: Range<usize>) -> shoal_tests::bed::Result<String> {
+    let lane = |lane| {
+        numbers
+            .clone()
+            .skip(lane)
+            .step_by(AT_ONCE)
+            .flat_map(start)
+            .collect()
+    };
+    send(host, (0..AT_ONCE.min(numbers.len())).map(lane))
 }
 
-/// A shell line without single quotes that makes and starts one container.
-fn start_one() -> String {
+/// The requests that create and start a container, as arguments of `curl`.
+fn start(number: usize) -> [String; 2] {
     let label = OF.label();
     let (key, value) = label.split_once('=').expect("a label has a value");
-    let body = format!(
-        r#"{{\"Image\":\"shoal/idle:1\",\"HostConfig\":{{\"NetworkMode\":\"floor\"}},\"Labels\":{{\"{key}\":\"{value}\"}}}}"#
-    );
-    format!(
-        "id=$(curl -sf --unix-socket /var/run/docker.sock -H Content-Type:application/json -d \"{body}\" \
-         http://d/containers/create | cut -c 8-71) && {} -X POST http://d/containers/$id/start",
-        curl()
-    )
+    let body =
+        json!({"Image": "shoal/idle:1", "HostConfig": {"NetworkMode": "floor"}, "Labels": {key: value}});
+    [
+        format!("--json '{body}' 'http://d/containers/create?name=floor-{number}'"),
+        format!("-X POST http://d/containers/floor-{number}/start"),
+    ]
+}
+
+fn remove(number: usize) -> [String; 2] {
+    [
+        format!("-X POST http://d/containers/floor-{number}/stop"),
+        format!("-X DELETE http://d/containers/floor-{number}"),
+    ]
+}
+
+/// Runs the lanes in parallel, and the requests of each lane in order. A failed request shows as a missing container.
+fn send(host: &Host, lanes: impl Iterator<Item = Vec<String>>) -> shoal_tests::bed::Result<String> {
+    let options = "-sSf -o /dev/null --unix-socket /var/run/docker.sock";
+    let curls = lanes.map(|requests| {
+        format!(
+            "curl {options} {} &",
+            requests.join(&format!(" --next {options} "))
+        )
+    });
+    host.sh(&format!("{} wait", curls.collect::<Vec<_>>().join(" ")))
 }
 
 fn clean(bed: &Bed) -> Result<()> {
