@@ -41,6 +41,8 @@ mod nodes_test;
 #[cfg(test)]
 mod own_test;
 #[cfg(test)]
+mod pages_test;
+#[cfg(test)]
 mod ports_test;
 #[cfg(test)]
 mod privilege_test;
