@@ -162,7 +162,7 @@ fn a_locked_manager_waits_for_its_key_and_its_agent_does_not() -> Result<()> {
 
 #[test]
 fn one_manager_goes_on_alone_and_what_it_never_heard_of_runs_until_it_is_purged() -> Result<()> {
-    let cluster = cluster(2)?;
+    let cluster = cluster(3)?;
     let [first, second, third] = [1, 2, 3].map(|number| cluster.bed.host(number));
     let create =
         |name: &str| format!("shoal {CREATE} --name {name} --constraint node.hostname==h1 shoal/idle:1");

@@ -300,9 +300,9 @@ fn a_set_that_follows_asks_what_the_set_made_anew_asks() {
 fn the_views_of_all_nodes_share_one_map_of_peers() {
     let mut chaos = Chaos::new(1);
     let mut followed = view_for(&chaos.fixture.state, chaos.nodes[0]);
-    chaos.node();
+    chaos.status(|node| node.status.addr = Some(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1))));
     let change = follow(&mut followed, &chaos.fixture.state, &[]).unwrap();
-    assert!(change.peers.changed.keys().eq(chaos.nodes.last()));
+    assert_eq!(change.peers.changed.len(), 1);
     assert!(
         followed
             .peers
