@@ -1,9 +1,11 @@
 //! What runs, as the Engines say: the same question for both peers, and times that the Engines stamped themselves, so that
 //! asking seldom costs no precision. All hosts share one clock.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
+use serde_json::{Value, json};
 use shoal_tests::bed::{Bed, Host, wait_for};
 
 /// Between two looks.
@@ -41,36 +43,36 @@ impl Of {
     }
 }
 
-/// Start times of running containers on a host, in seconds since 1970.
-fn started(host: &Host, of: Of) -> Result<Vec<f64>> {
-    let list = format!(
-        "docker ps -q --filter label={} --filter status=running",
-        of.label()
-    );
-    let script = format!(
-        "c=$({list}); [ -z \"$c\" ] || docker inspect --format '{{{{.State.StartedAt}}}}' $c | while read t; do date -d \"$t\" +%s.%N; done"
-    );
-    let lines = host.sh(&script)?;
-    lines
-        .lines()
-        .map(|l| l.trim().parse::<f64>().context("the Engine's time"))
-        .collect()
+/// The containers that a host has started since `since_s`, with the time of their `start` event. `StartedAt` would not do:
+/// Engine 28 sets it when a start begins, which hides the time that concurrent starts wait for each other.
+fn started(host: &Host, of: Of, since_s: f64) -> Result<Vec<(String, f64)>> {
+    let filters = json!({"type": ["container"], "event": ["start"], "label": [of.label()]});
+    let lines = host.sh(&format!(
+        "curl -sSf --unix-socket /var/run/docker.sock -G -d since={since_s:.9} -d until={:.9} \
+         --data-urlencode 'filters={filters}' http://d/events",
+        now_s()
+    ))?;
+    let parse = |line| {
+        let event: Value = serde_json::from_str(line)?;
+        let nanoseconds = event["timeNano"].as_f64().context("an event has no time")?;
+        Ok((event["Actor"]["ID"].to_string(), nanoseconds / 1e9))
+    };
+    lines.lines().map(parse).collect()
 }
 
-/// Waits until so many containers that started after `since_s` run, and gives the seconds from there to the last start.
+/// Waits until `wanted` containers have started after `since_s`. Returns the seconds from then to the last start.
 pub(crate) fn until_started(bed: &Bed, of: Of, (since_s, wanted): (f64, usize)) -> Result<f64> {
+    // An Engine keeps only its newest 256 events.
+    let mut all = BTreeMap::new();
     let last = wait_for(&format!("{wanted} new containers of {of:?}"), WITHIN, || {
         std::thread::sleep(LOOK_EVERY);
-        let mut all = Vec::new();
         for host in bed.hosts().iter().filter(|h| h.is_on()) {
-            all.extend(started(host, of).map_err(|e| e.to_string())?);
+            all.extend(started(host, of, since_s).map_err(|e| e.to_string())?);
         }
-        let new: Vec<f64> = all.into_iter().filter(|s| *s >= since_s).collect();
-        let last = new.iter().copied().fold(since_s, f64::max);
-        if new.len() >= wanted {
-            Ok(last)
+        if all.len() >= wanted {
+            Ok(all.values().copied().fold(since_s, f64::max))
         } else {
-            Err(format!("{} run", new.len()))
+            Err(format!("{} have started", all.len()))
         }
     })?;
     Ok(last - since_s)
