@@ -220,7 +220,7 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
     let (name, status, note) = (last.name(), &last.task.status, note(last));
     let code = status
         .exit_code
-        // A container that was stopped for its health check often exits with 0.
+        // Omits code 0: a container that is stopped after a failed health check often exits cleanly.
         .filter(|code| *code != 0 && !note.contains(&format!("exit code {code}")));
     let code = code
         .map(|code| format!(" with exit code {code}"))

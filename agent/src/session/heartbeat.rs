@@ -14,7 +14,7 @@ use crate::agent::Progress;
 
 /// Shortest time between two heartbeats, however fast the node moves on.
 const SPACING_MS: u64 = 20;
-/// Heartbeats in a row that may fail before the session counts as lost.
+/// Consecutive heartbeat errors that end the session. A single timeout ends it too.
 const MISSES_MAX: u32 = 2;
 
 /// The session to beat for.
@@ -139,7 +139,7 @@ async fn keep_beating(
     let mut client: Option<DispatcherClient<Channel>> = None;
     loop {
         let applied_index = progress.borrow_and_update().applied;
-        // A new leader declares the old leader's node down after two and a half periods. Its agent must have moved by then.
+        // One period between heartbeats plus this timeout must fit in the new leader's deadline: see the core's `judge_unheard`.
         let timeout = period * 3 / 2;
         let sent = tokio::time::timeout(timeout, async {
             let mut connected = match client.take() {

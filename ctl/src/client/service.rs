@@ -275,7 +275,7 @@ impl Cluster {
         answer.tasks.into_iter().map(task_row).collect()
     }
 
-    /// Lists tasks page by page, and maps each row with `keep` on arrival. Uses far less memory than [`Self::tasks`].
+    /// Lists tasks page by page, and stores only the result of `keep` for each row. Uses far less memory than [`Self::tasks`].
     ///
     /// # Errors
     /// For an unknown filter, or when no manager answers.

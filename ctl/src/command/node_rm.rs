@@ -95,7 +95,7 @@ async fn remove(cluster: &mut Cluster, node: &str, args: &RmArgs) -> anyhow::Res
     }
 }
 
-/// Shows the drain. A forced removal has none. Only ends with a timeout or an interruption.
+/// Prints the drain's progress, unless the removal is forced. Returns only on a timeout or an interruption.
 async fn observe(cluster: &mut Cluster, id: &str, args: &RmArgs) -> anyhow::Result<()> {
     sleep(POLL_INTERVAL).await;
     if !args.force

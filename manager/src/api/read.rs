@@ -38,7 +38,7 @@ pub(crate) struct View {
     pub(crate) age_ms: Option<u64>,
     /// The cluster time at which the view was taken.
     pub(crate) now: Timestamp,
-    /// The sessions at that time. `None` on a follower.
+    /// The leader's agent sessions when the view was taken. `None` on a follower.
     pub(crate) seen: Option<Seen>,
 }
 

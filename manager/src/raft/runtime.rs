@@ -1,4 +1,4 @@
-//! Threads for Raft alone.
+//! A dedicated Tokio runtime for Raft.
 //!
 //! Tokio runs ready tasks in order. On a shared runtime the sessions of a thousand agents delay the leader's heartbeats beyond the
 //! election timeout, and every election makes all agents reconnect.
@@ -9,7 +9,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::{Dial, Machine, OpenError, RaftConfig, RaftHandle};
 
-/// One sends heartbeats while the other applies a large entry.
+/// With two threads, heartbeats continue while a large entry is applied.
 const THREADS: usize = 2;
 
 /// The runtime of one Raft instance. Dropping it cancels the instance's tasks.

@@ -234,7 +234,7 @@ async fn cut(raft: &Raft, upto: u64) -> Result<(), openraft::errors::Fatal<Types
             let purged = snapshot.index.saturating_sub(KEPT_LARGE_ENTRIES);
             return raft.trigger().purge_log(purged).await;
         }
-        // openraft ignores the trigger while it builds an older snapshot, so it is repeated after that one.
+        // openraft ignores the trigger during another build, so the loop repeats the trigger when that build ends.
         raft.trigger().snapshot().await?;
         let wait = raft.wait(Some(SNAPSHOT_WAIT));
         if wait

@@ -209,13 +209,13 @@ fn judge_unheard(node: &Node, seen: &Seen, spec: &ClusterSpec, now: Timestamp) -
         return stays(node, None);
     }
     let (led_since, usual_ms) = (seen.led_since(), silence_max_ms(spec));
-    // A host whose manager and agent are both silent has failed, and most likely caused the election. The election counts as
-    // part of its silence. An agent beside a frozen manager leaves it within two and a half periods, and still arrives in time.
+    // A host whose manager and agent are both unreachable most likely failed before the election, so its deadline is shorter:
+    // 2.5 heartbeat periods by default. A live agent abandons a frozen manager within that time, counted from the freeze.
     let failed_host_ms = usual_ms.saturating_sub(spec.heartbeat_period_ms / 2);
     let limit_ms = if seen.is_manager_unreachable(node.id) {
         failed_host_ms
     } else {
-        // Thousands of agents take longer to reconnect. While they keep arriving, this one may only be waiting for its turn.
+        // A large cluster takes longer to reconnect, so each agent's first session extends the deadline of the remaining nodes.
         let arriving_ms =
             (seen.last_arrival() + spec.heartbeat_period_ms.saturating_mul(2)).ms_since(led_since);
         usual_ms.saturating_mul(NEW_LEADER_FACTOR).max(arriving_ms)

@@ -129,7 +129,7 @@ impl Seen {
         self.led_since
     }
 
-    /// When a node last opened its first session with this leader.
+    /// The time of the most recent first session with this leader. Reconnects do not count.
     #[must_use]
     pub fn last_arrival(&self) -> Timestamp {
         self.last_arrival

@@ -376,8 +376,8 @@ impl<'a> Sight<'a> {
     }
 }
 
-/// Whether a view may say something else afterwards, whoever looks. Most of what is written changes none. It is
-/// not asked of the cluster's own rules: after these every view is computed anew. Peers are compared without events.
+/// Whether an event can change any node's view. Most events cannot. A change of the cluster object recomputes every view and
+/// never reaches this check, and `follow` compares the peers without events.
 pub(super) fn is_told_apart(event: &Event) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Task(before)), Some(Object::Task(after))) => {

@@ -210,7 +210,7 @@ impl Indexes {
     }
 }
 
-/// A node's end of the overlay. A node whose agent has never connected has none.
+/// A node's overlay peer entry. `None` until the node has an IPv4 address and an overlay number.
 fn peer_of(node: &Node) -> Option<Peer> {
     let Some(IpAddr::V4(host)) = node.status.addr else {
         return None;

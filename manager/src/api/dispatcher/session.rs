@@ -220,7 +220,7 @@ impl Session {
         mut from: Streaming<wire::SessionUp>,
         mut orders: mpsc::Receiver<Box<Message>>,
     ) {
-        // Boxed, so that its state is freed for the rest of the session.
+        // The future is large. Boxing frees its memory once the session has begun.
         let end = match Box::pin(self.begin(*hello, warnings)).await {
             Ok(()) => self.serve(&mut from, &mut orders).await,
             Err(end) => end,
