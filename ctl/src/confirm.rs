@@ -1,4 +1,4 @@
-//! Asks before data goes for good. Where nobody can answer, a flag must have said so.
+//! Confirmation prompt for commands that delete data permanently. Without a terminal, `--force` is required.
 
 use std::io::{BufRead, BufReader, IsTerminal as _, Write as _};
 
@@ -6,19 +6,19 @@ use clap::Args;
 
 use crate::exit::{Ends, Exit};
 
-/// The answer given in advance.
+/// The option that skips the confirmation prompt.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct ConfirmArgs {
-    /// Do not ask before data goes
+    /// Do not prompt for confirmation before deleting data
     #[arg(short, long, visible_alias = "yes", visible_short_alias = 'y')]
     force: bool,
 }
 
 impl ConfirmArgs {
-    /// Asks whether what `will` says is to happen.
+    /// Prompts the user to confirm the action described by `will`, unless `--force` is set.
     ///
     /// # Errors
-    /// When the answer is no, or there is nobody to ask, or Ctrl-C is the answer.
+    /// If the user declines or presses Ctrl-C, or standard input is not a terminal.
     pub async fn confirm(self, will: &str) -> anyhow::Result<()> {
         if self.force {
             return Ok(());
@@ -33,9 +33,9 @@ impl ConfirmArgs {
     }
 }
 
-/// Whether the answer is yes.
+/// Reads one line and succeeds only if it is `y` or `yes`.
 async fn answer(mut from: impl BufRead + Send + 'static) -> anyhow::Result<()> {
-    // On a thread of its own: whoever waits for a key hears no signal.
+    // Read on a separate thread, because a blocking read would prevent handling Ctrl-C.
     let reading = tokio::task::spawn_blocking(move || {
         let mut line = String::new();
         from.read_line(&mut line).map(|_| line)
@@ -71,7 +71,7 @@ mod tests {
         let no = answer("\n".as_bytes()).await.unwrap_err();
         assert_eq!(exit::of(&no), Exit::Refused);
 
-        // From here on the signal no longer ends this process.
+        // Install a handler so that SIGINT does not kill the test process.
         let _heard = signal(SignalKind::interrupt()).unwrap();
         let (nobody_types, keys) = std::os::unix::net::UnixStream::pair().unwrap();
         let mut asked = std::pin::pin!(answer(BufReader::new(keys)));

@@ -1,17 +1,19 @@
-//! Secrets and configs that are templates: whether a text can be one. The nodes fill it in, with what only they know, so
-//! that nothing but its syntax is looked at here.
+//! Validates templated secrets and configs.
+//!
+//! Templates are rendered on the nodes, with data that only the nodes have, so the CLI checks only syntax and
+//! function names.
 
 use gotmpl::{Template, TemplateError, Value};
 use shoal_proto::content::{ContentForm, TEMPLATE_FUNCTIONS};
 use shoal_proto::nearest::hint;
 
-/// The one language of templates there is, as Docker calls it.
+/// Docker's name for the only supported template driver.
 pub(crate) const DRIVER: &str = "golang";
 
-/// What a driver makes of the bytes.
+/// Returns whether the content is plain or a template, and validates it if a driver is given.
 ///
 /// # Errors
-/// When there is no such driver, or the bytes are no template: where and why.
+/// If the driver is unknown or the template is invalid. Syntax errors include the line and column.
 pub(crate) fn form(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<ContentForm> {
     let Some(driver) = driver else {
         return Ok(ContentForm::Plain);
@@ -27,7 +29,8 @@ pub(crate) fn form(driver: Option<&str>, bytes: &[u8]) -> anyhow::Result<Content
     for name in TEMPLATE_FUNCTIONS {
         template = template.func(name, |_| Ok(Value::Nil));
     }
-    // What it is about is not here; that there is no such function shows all the same.
+    // Execute against nil to detect undefined functions. Other execution errors are expected without the real
+    // data.
     let tried = template
         .parse(text)
         .map(|template| template.execute_to_string(&Value::Nil));

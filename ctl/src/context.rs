@@ -1,6 +1,8 @@
-//! Contexts: clusters this workstation knows, each with its identity folder and its managers' addresses.
+//! Named cluster contexts on this workstation. Each has an identity directory and a list of manager
+//! addresses.
 //!
-//! They live in `$SHOAL_CONFIG`, else `$XDG_CONFIG_HOME/shoal`, else `~/.config/shoal`.
+//! Contexts are stored in `$SHOAL_CONFIG`, `$XDG_CONFIG_HOME/shoal` or `~/.config/shoal`, in that order of
+//! preference.
 
 use std::env;
 use std::fs;
@@ -11,17 +13,17 @@ use shoal_proto::identity::Folder;
 
 const CURRENT_FILE: &str = "current";
 
-/// All contexts of this workstation.
+/// The on-disk store of contexts.
 #[derive(Debug, Clone)]
 pub struct Contexts {
     dir: PathBuf,
 }
 
 impl Contexts {
-    /// Where this user's contexts are.
+    /// Locates the current user's context store.
     ///
     /// # Errors
-    /// When neither `SHOAL_CONFIG` nor a home directory is set.
+    /// If neither `SHOAL_CONFIG` nor a home directory is set.
     pub fn of_user() -> anyhow::Result<Self> {
         let set = |name: &str| env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
         let dir = set("SHOAL_CONFIG")
@@ -34,16 +36,16 @@ impl Contexts {
         Ok(Self { dir })
     }
 
-    /// Contexts below a directory of the caller's choice.
+    /// Uses `dir` as the context store.
     #[must_use]
     pub fn in_dir(dir: &Path) -> Self {
         Self { dir: dir.to_owned() }
     }
 
-    /// The identity folder of one context, whether it exists or not.
+    /// Returns the identity directory of a context, which may not exist yet.
     ///
     /// # Errors
-    /// When the name could leave the directory.
+    /// If the name is invalid. The check prevents path traversal.
     pub fn folder(&self, name: &str) -> anyhow::Result<Folder> {
         let valid = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if name.is_empty() || name.len() > 64 || name.starts_with('.') || !name.chars().all(valid) {
@@ -54,10 +56,10 @@ impl Contexts {
         Ok(Folder::new(self.dir.join("contexts").join(name)))
     }
 
-    /// Names of all contexts, sorted.
+    /// Returns the sorted names of all contexts.
     ///
     /// # Errors
-    /// When the directory cannot be read.
+    /// If the directory cannot be read.
     pub fn names(&self) -> anyhow::Result<Vec<String>> {
         let dir = self.dir.join("contexts");
         if !dir.exists() {
@@ -71,7 +73,7 @@ impl Contexts {
         Ok(names)
     }
 
-    /// The context that is used when none is named: `SHOAL_CONTEXT`, else what `context use` set.
+    /// Returns the default context: `SHOAL_CONTEXT` if set, or else the one selected by `context use`.
     #[must_use]
     pub fn current(&self) -> Option<String> {
         let named = env::var("SHOAL_CONTEXT").ok();
@@ -79,10 +81,10 @@ impl Contexts {
         chosen.map(|n| n.trim().to_owned()).filter(|n| !n.is_empty())
     }
 
-    /// Makes a context the current one.
+    /// Sets the default context.
     ///
     /// # Errors
-    /// When there is none of that name, or the file cannot be written.
+    /// If the context does not exist or the selection cannot be saved.
     pub fn choose(&self, name: &str) -> anyhow::Result<()> {
         if !self.folder(name)?.path().exists() {
             bail!("there is no context {name}: `shoal context ls` lists them");
@@ -91,10 +93,10 @@ impl Contexts {
         fs::write(&path, name).with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Removes a context with its key.
+    /// Deletes a context, including its private key.
     ///
     /// # Errors
-    /// When there is none of that name, or it cannot be removed.
+    /// If the context does not exist or cannot be deleted.
     pub fn remove(&self, name: &str) -> anyhow::Result<()> {
         let folder = self.folder(name)?;
         if !folder.path().exists() {

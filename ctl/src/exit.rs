@@ -1,39 +1,39 @@
-//! How `shoal` ends: the exit codes of the whole program, and errors that carry one.
+//! Exit codes of `shoal`, and an error type that carries one.
 
 use std::fmt;
 use std::process::ExitCode;
 
-/// What the exit code says. Scripts rely on the numbers; they never change.
+/// Process exit status. Scripts depend on the numeric codes, so they must never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// Done.
+    /// The command succeeded.
     Done,
-    /// Refused, or failed before anything changed.
+    /// The request was rejected, or failed before making any change.
     Refused,
-    /// Wrong usage or an invalid file.
+    /// Invalid arguments or an invalid file.
     Usage,
-    /// Changed, failed, and rolled back.
+    /// The change failed and was rolled back.
     RolledBack,
-    /// Gave up waiting; it goes on in the cluster.
+    /// The wait timed out. The operation continues in the cluster.
     TimedOut,
-    /// Changed, failed, and paused.
+    /// The change was applied but failed, and was not rolled back. For example, the update is paused.
     Failed,
-    /// No manager answers, or they have no quorum.
+    /// No manager is reachable, or the managers have no quorum.
     NoManager,
-    /// The stack is not any more what a plan was made of, and nothing has changed; or another deployment overtook this
-    /// one.
+    /// The stack changed after the plan was made, so the plan was not applied; or a later deployment
+    /// superseded this one.
     StalePlan,
-    /// Something differs, where that was asked.
+    /// A requested check found a difference or a health problem.
     Differs,
-    /// Interrupted; it goes on in the cluster.
+    /// Interrupted by Ctrl-C. The operation continues in the cluster.
     Interrupted,
-    /// A command that was run beside a task, or as one, has ended with this code, or with 125 where it could not be run: as
-    /// Docker's.
+    /// Exit code of a command run in a task's container or as a one-off task. As in Docker, 125 means that it
+    /// could not be run.
     Command(u8),
 }
 
 impl Exit {
-    /// The number.
+    /// Returns the numeric exit code.
     #[must_use]
     pub const fn code(self) -> u8 {
         match self {
@@ -58,17 +58,17 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// An error that decides the exit code. Others end with [`Exit::Refused`].
+/// An error with a specific exit code. All other errors exit with [`Exit::Refused`].
 #[derive(Debug)]
 pub struct Ends {
-    /// With which code.
+    /// Status to exit with.
     pub exit: Exit,
-    /// What to tell.
+    /// Message for the user.
     pub message: String,
 }
 
 impl Ends {
-    /// An error with its code.
+    /// Creates an `anyhow` error that exits with `exit`.
     pub fn with(exit: Exit, message: impl Into<String>) -> anyhow::Error {
         Self {
             exit,
@@ -86,15 +86,15 @@ impl fmt::Display for Ends {
 
 impl std::error::Error for Ends {}
 
-/// The end of a command that was interrupted and has nothing more to say of that.
+/// Returns the generic Ctrl-C error, for commands that have no more specific message.
 #[must_use]
 pub fn interrupted() -> anyhow::Error {
     let message = "interrupted; what was asked for before goes on in the cluster";
     Ends::with(Exit::Interrupted, message)
 }
 
-/// An error of a command that runs another one, whose exit code it would pass on: 125, as Docker has it, so that it is not
-/// taken for that one's. Wrong usage and an interruption keep theirs.
+/// Maps an error to exit code 125, as Docker does. Commands that forward a remote command's exit code use
+/// this to distinguish their own failures. Usage errors and interruptions keep their codes.
 #[must_use]
 pub fn not_run(error: anyhow::Error) -> anyhow::Error {
     match of(&error) {
@@ -103,7 +103,7 @@ pub fn not_run(error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-/// The exit code an error asks for.
+/// Returns the exit status found in an error's chain, or the general failure status if there is none.
 #[must_use]
 pub fn of(error: &anyhow::Error) -> Exit {
     error

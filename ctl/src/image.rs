@@ -1,9 +1,9 @@
-//! Names of images: what can be one. Asks nobody.
+//! Offline validation of image references.
 
-/// Longest name without tag and digest, as registries have it.
+/// Maximum length that registries allow for a name, excluding tag and digest.
 const NAME_MAX: usize = 255;
 
-/// Whether a text can be the name of an image; a registry may still not have it.
+/// Validates the syntax of an image reference. Does not check that the image exists.
 pub(crate) fn check(text: &str) -> Result<(), String> {
     if text.is_empty() {
         return Err("the image is empty; is the variable in it set?".to_owned());

@@ -1,4 +1,4 @@
-//! Starts the command line and turns what came of it into an exit code.
+//! Entry point of `shoal`. Runs the command and maps its result to an exit code.
 
 use std::process::ExitCode;
 
@@ -16,7 +16,8 @@ fn main() -> ExitCode {
             return Exit::Refused.into();
         }
     };
-    // A command that waits looks for an interruption itself, and says more of it: it goes first.
+    // Poll the command first, so that its own, more specific Ctrl-C message takes precedence. A command that
+    // must clean up after Ctrl-C is never cancelled here.
     let alone = !cli.minds_interruption();
     let ended = runtime.block_on(async {
         tokio::select! {
@@ -25,7 +26,7 @@ fn main() -> ExitCode {
             _ = tokio::signal::ctrl_c(), if alone => Err(exit::interrupted()),
         }
     });
-    // What the runtime still does for nobody, such as looking up a name that is not found, is not waited for.
+    // Do not wait for abandoned background work, such as a pending DNS lookup.
     runtime.shutdown_background();
     match ended {
         Ok(exit) => match output::lost() {

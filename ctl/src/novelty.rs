@@ -1,25 +1,27 @@
-//! What counts as progress while waiting: a state that was not there before. A service that tries the same thing again and
-//! again changes all the time and gets nowhere; a wait must end for it. Pure: states in, a verdict out.
+//! Stall detection for waits.
+//!
+//! Only a state that has not been seen before counts as progress. A service that keeps retrying changes
+//! constantly but cycles through the same states, so the wait still times out.
 
 use std::collections::HashSet;
 
 use crate::progress::{Progress, Verdict};
 
-/// States remembered; beyond them nothing is new any more, so that a wait ends in any case.
+/// Maximum number of recorded states. Beyond it no state counts as new, which guarantees that the wait ends.
 const STATES_MAX: usize = 20_000;
 
-/// How the managers begin what they say of tasks that fail one after the other: it counts on, and gets nowhere.
+/// Prefix of the managers' crash loop message. Its counters keep changing, but that is not progress.
 const CRASH_LOOP: &str = "crash loop: ";
 
-/// States seen since the waiting began.
+/// The states seen since the wait began.
 #[derive(Debug, Default)]
 pub(crate) struct Novelty {
     seen: HashSet<String>,
 }
 
 impl Novelty {
-    /// Whether this state was not there before. Task ids and errors do not make it another one; what the agent says of
-    /// its own work, such as how far a pull is, does.
+    /// Records a state and returns true if it is new. Task ids and error messages are ignored. The agent's
+    /// progress messages, such as a pull percentage, are part of the state.
     pub(crate) fn is_new(&mut self, found: &[Progress]) -> bool {
         self.seen.len() < STATES_MAX && self.seen.insert(state(found))
     }

@@ -1,4 +1,4 @@
-//! What a plan says of services, from what the cluster told, and how it looks.
+//! Tests of plan computation and rendering.
 
 use shoal_proto::container::{FileTarget, Mount, MountKind, SecretUse};
 use shoal_proto::engine::{DeviceRate, Space};

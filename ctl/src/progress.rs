@@ -1,4 +1,5 @@
-//! How far services have come, as a value: looked up from what the cluster says, decided without asking anybody.
+//! Computes the progress of a service, a service removal or a node drain from the managers' service and task
+//! listings. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,30 +12,32 @@ use crate::client::{ServiceRow, TaskRow};
 use crate::progress_job;
 use crate::render::escape;
 
-/// One service on its way.
+/// A snapshot of the progress of one service or draining node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// The service's id.
+    /// Id of the service or node.
     pub id: String,
-    /// The service's name.
+    /// Service name, or `node NAME` for a drain.
     pub service: String,
-    /// Slots that run what is wanted.
+    /// Number of slots that have reached the desired state.
     pub done: u64,
-    /// Slots that should.
+    /// Number of slots that must reach it.
     pub total: u64,
-    /// What `done` slots are: running, updated, rolled back or stopped.
+    /// Label for the `done` count, such as `running`, `updated`, `rolled back` or `stopped`.
     pub word: &'static str,
-    /// Slots in order, each with what it is at.
+    /// Status of each slot, in slot order.
     pub slots: Vec<SlotLine>,
-    /// Where it stands as a whole.
+    /// Overall state.
     pub verdict: Verdict,
-    /// All slots run what is wanted, and are watched for so much longer, milliseconds: whether they stay is not known.
+    /// Milliseconds left in the monitor period, during which all slots are up to date but may still fail.
+    /// `None` outside that period.
     pub watched_ms: Option<u64>,
-    /// The last task that failed of those that were to be what is wanted: its output may say why.
+    /// The most recent failed task of the revision being rolled out. Its log may explain the failure.
     pub failed: Option<Failure>,
     /// Whether tasks are in a crash loop that no update policy will end.
     pub is_crashing: bool,
-    /// What the cluster decided about a failed or paused update, with the commands that apply.
+    /// The cluster's response to a failed update (rollback or pause), with the commands that the operator can
+    /// run next.
     pub decision: Option<String>,
     /// The nodes that are down and have unfinished tasks of the service. Those tasks neither count nor delay the wait.
     pub down_nodes: BTreeSet<String>,
@@ -45,59 +48,60 @@ pub struct Progress {
 pub struct Failure {
     /// The task's id.
     pub task: String,
-    /// Such as `web.1`.
+    /// Task name, such as `web.1`.
     pub name: String,
     /// The node, the exit code and the reason, as a sentence.
     pub message: String,
-    /// Whether it had a container, and so may have a log.
+    /// Whether the task had a container, and so may have a log.
     pub has_log: bool,
-    /// Whether a later task of the same revision runs or has completed in its slot.
+    /// Whether a later task of the same revision is running or has completed in the slot.
     pub is_overcome: bool,
 }
 
-/// What one slot is at.
+/// The status of one slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotLine {
-    /// `web.1`, or the node's name for a global service.
+    /// `web.1`, or `web on h1` for a global service.
     pub slot: String,
-    /// The newest task's state.
+    /// State of the slot's newest task.
     pub state: TaskState,
-    /// It is to end, and has not yet.
+    /// Whether the task should stop but has not terminated yet.
     pub stops: bool,
-    /// What the agent is at, the reason of a wait, the error of an end; may be empty.
+    /// The agent's progress message, the reason the task is pending, or its error. May be empty.
     pub note: String,
-    /// The note is the agent's own and begins with a newer state than the stored one.
+    /// Whether the note is a live progress message from the agent. Such a message starts with a state that is
+    /// newer than the stored one.
     pub is_heard: bool,
-    /// Id of the newest task, for its log lines.
+    /// Id of the newest task, used to fetch its log.
     pub task: String,
 }
 
-/// Where a service stands.
+/// The overall state of a service during a wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// On its way.
+    /// The service is still converging.
     Going,
-    /// Runs what is wanted, and nothing else.
+    /// All desired tasks are running, and no others.
     Converged,
-    /// Failed, and runs what ran before.
+    /// The update failed, and the previous revision is running again.
     RolledBack(String),
-    /// Failed, and waits for the operator.
+    /// The update is paused until the operator acts.
     Paused(String),
-    /// No further attempt will be made.
+    /// Tasks failed and will not be retried.
     GivenUp(String),
-    /// Another service has to be there first.
+    /// The service is waiting for a dependency.
     Waits(String),
 }
 
 impl Verdict {
-    /// Whether something is still to come of it.
+    /// Returns true if the service can still make progress without the operator.
     #[must_use]
     pub const fn is_open(&self) -> bool {
         matches!(self, Self::Going | Self::Waits(_))
     }
 }
 
-/// Looks at one service and all its tasks.
+/// Computes the progress of a service from all of its tasks.
 #[must_use]
 pub fn look(row: &ServiceRow, tasks: &[TaskRow]) -> Progress {
     if let Some(job) = &row.service.job {
@@ -163,8 +167,9 @@ fn decision(row: &ServiceRow) -> Option<String> {
     Some(escape::line(&text))
 }
 
-/// How long the tasks that are as wanted are watched, once all are there: the last ones of an update, and those of a
-/// service of which nothing was ever good. `fit` are the newest of their slots.
+/// Returns the monitor period if all slots are up to date and still being monitored. That is the case at the
+/// end of a rollout, and for a service that has never had a good revision. `fit` holds the newest task of
+/// each up-to-date slot.
 fn watched_ms(row: &ServiceRow, fit: &[&TaskRow]) -> Option<u64> {
     let (service, settings) = (&row.service, &row.service.settings);
     let rollout = service.rollout.as_ref();
@@ -173,14 +178,15 @@ fn watched_ms(row: &ServiceRow, fit: &[&TaskRow]) -> Option<u64> {
         Some(Direction::Update) | None => &settings.update,
     };
     let rolls = rollout.is_some_and(|rollout| rollout.state == RolloutState::Running);
-    // What ended as it was meant to has nothing left to prove.
+    // Tasks that completed successfully need no monitoring.
     let runs = |task: &&TaskRow| task.task.status.state == TaskState::Running;
     let is_new = service.good_revision.is_none() && !fit.is_empty() && fit.iter().all(runs);
     let is_watched = (rolls || is_new) && fit.len() as u64 >= row.desired;
     is_watched.then_some(policy.monitor_ms).filter(|ms| *ms > 0)
 }
 
-/// The last task that failed of the revision on trial: the one that an automatic rollback leads away from, or the wanted one.
+/// Returns the most recent failure of the desired revision or, during and after an automatic rollback, of the
+/// revision that caused the rollback.
 fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<Failure> {
     let rollout = row.service.rollout.as_ref();
     let began = rollout.map(|rollout| rollout.started_at).unwrap_or_default();
@@ -191,7 +197,7 @@ fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<Failure> {
                 .filter(|t| t.up_to_date && t.task.status.since >= began),
         )
     };
-    // A paused rollback has failed itself.
+    // A paused rollback has itself failed, so its own tasks are the relevant ones.
     let rollback = rollout.filter(|rollout| {
         let is_automatic = !matches!(rollout.reason, None | Some(Reason::Operator(_)));
         rollout.direction == Direction::Rollback && is_automatic && rollout.state != RolloutState::Paused
@@ -210,7 +216,7 @@ fn failed(row: &ServiceRow, tasks: &[TaskRow]) -> Option<Failure> {
     }
 }
 
-/// The one of these tasks that failed last.
+/// Returns the most recent failed or rejected task among `tasks`.
 pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Option<Failure> {
     let tasks: Vec<&TaskRow> = tasks.collect();
     let failed = tasks
@@ -239,7 +245,7 @@ pub(crate) fn last_failed<'a>(tasks: impl Iterator<Item = &'a TaskRow>) -> Optio
     })
 }
 
-/// Looks at what is left of a service that is removed; none when nothing of it is known any more.
+/// Computes the progress of a service removal. Returns `None` once no task records remain.
 #[must_use]
 pub fn look_removed(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
     let last = per_slot(tasks.iter().filter(|row| is_known(row)), |row| {
@@ -267,8 +273,8 @@ pub fn look_removed(id: &str, tasks: &[TaskRow]) -> Option<Progress> {
     })
 }
 
-/// Looks at the tasks that are still on a node that drains. `all` holds every task of their services: what a task waits
-/// for is told by its successor.
+/// Computes the progress of a node drain. `all` must contain every task of the affected services, because the
+/// status of a task's replacement explains why it is still on the node.
 #[must_use]
 pub fn look_drained(id: &str, node: &str, all: &[TaskRow]) -> Progress {
     let here = |row: &&TaskRow| row.task.plan.node.is_some_and(|node| node.text() == *id);
@@ -309,11 +315,11 @@ pub fn look_drained(id: &str, node: &str, all: &[TaskRow]) -> Progress {
     }
 }
 
-/// What a node's tasks are once they run elsewhere.
+/// Count label for the tasks of a draining node.
 const MOVED: &str = "moved away";
-/// Before a node's name, where it stands in a service's place.
+/// Prefix that marks `Progress::service` as a node name.
 const NODE: &str = "node ";
-/// Before the time for which tasks are still watched.
+/// Prefix of the monitor countdown in a summary line.
 pub(crate) const WATCHED: &str = "watched for ";
 
 fn word(row: &ServiceRow) -> &'static str {
@@ -325,7 +331,7 @@ fn word(row: &ServiceRow) -> &'static str {
     }
 }
 
-/// Runs, or ended as it was meant to: what is to run once and did.
+/// Returns true if the task is running as desired, or has completed and will not be restarted.
 fn settled(row: &TaskRow) -> bool {
     match row.task.status.state {
         TaskState::Running => row.task.plan.desired.wants_to_run() && is_known(row),
@@ -334,7 +340,8 @@ fn settled(row: &TaskRow) -> bool {
     }
 }
 
-/// Only waits out the restart delay after a task that ended as it was meant to: what runs every day is done for today.
+/// Returns true if the task is only waiting out the restart delay after its predecessor completed
+/// successfully. A service that runs once a day then counts as converged.
 fn rests(row: &TaskRow, tasks: &[TaskRow]) -> bool {
     let plan = &row.task.plan;
     let is_held = plan.desired == DesiredState::Ready && plan.start_after.is_some() && plan.pending.is_none();
@@ -345,8 +352,8 @@ fn rests(row: &TaskRow, tasks: &[TaskRow]) -> bool {
     is_held && !row.task.status.state.is_terminal() && tasks.iter().any(is_done)
 }
 
-/// Per slot the task that was made last, of those that are to run if there are any: where an update with `start-first`
-/// failed, the old task runs on beside its dead successor.
+/// Returns the newest task of each slot, preferring tasks that should be running. After a failed
+/// `start-first` update, the old task keeps running although its replacement is newer.
 fn newest_per_slot(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
     let wanted = tasks
         .iter()
@@ -354,13 +361,13 @@ fn newest_per_slot(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
     per_slot(wanted, |row| (row.task.plan.desired.wants_to_run(), row.task.id))
 }
 
-/// Per slot the newest task that is to end and to be forgotten, while its container may still be there.
+/// Returns, for each slot, the newest task that is marked for removal but may still have a container.
 fn stopping(tasks: &[TaskRow]) -> BTreeMap<SlotKey, &TaskRow> {
     let leaves = |t: &&TaskRow| t.task.plan.desired == DesiredState::Remove && alive(t) && is_known(t);
     per_slot(tasks.iter().filter(leaves), |row| row.task.id)
 }
 
-/// The task of each slot that ranks highest.
+/// Returns the highest-ranked task of each slot.
 pub(crate) fn per_slot<'a, R: Ord>(
     tasks: impl Iterator<Item = &'a TaskRow>,
     rank: impl Fn(&TaskRow) -> R,
@@ -397,7 +404,7 @@ fn verdict(
             (RolloutState::Running, _) => return Verdict::Going,
             (RolloutState::Paused, _) if row.desired > 0 => return Verdict::Paused(why),
             (RolloutState::Completed, Direction::Rollback) => rolled_back = Some(why),
-            // What is to have no task needs none of the new content, either.
+            // A service scaled to zero needs no updated tasks, so a paused update does not block it.
             (RolloutState::Paused, _) | (RolloutState::Completed, Direction::Update) => {}
         }
     }
@@ -405,7 +412,7 @@ fn verdict(
         let wanted = newest
             .values()
             .filter(|t| t.task.plan.desired.wants_to_run() && is_known(t));
-        // Those that are too many are told to stop when the leader has looked.
+        // After a scale-down, surplus tasks are marked to stop only on the leader's next reconcile pass.
         let too_many = wanted.count() as u64 > row.desired;
         let leaves = |t: &TaskRow| !t.task.plan.desired.wants_to_run() || !t.up_to_date;
         return if is_watched || too_many || tasks.iter().any(|t| leaves(t) && alive(t) && is_known(t)) {
@@ -428,17 +435,17 @@ fn verdict(
     }
 }
 
-/// Its container may still be there.
+/// Returns true if the task's container may still exist.
 fn alive(row: &TaskRow) -> bool {
     row.task.plan.node.is_some() && !row.task.status.state.is_terminal()
 }
 
-/// False while the task's node is down.
+/// Returns false while the task's node is down.
 const fn is_known(row: &TaskRow) -> bool {
     row.unknown_since.is_none()
 }
 
-/// Why an ended task gets no successor, if it gets none.
+/// Returns the reason that a terminated task will not be replaced, if there is one.
 fn gave_up(row: &TaskRow) -> Option<&Reason> {
     let reason = row
         .task
@@ -467,7 +474,8 @@ pub(crate) fn slot_line(row: &TaskRow) -> SlotLine {
     }
 }
 
-/// The one thing worth telling about a task: why it waits, what it is at, or how it ended.
+/// Returns the most relevant detail about a task: why it is pending, its current activity, or why it
+/// terminated.
 #[must_use]
 pub fn note(row: &TaskRow) -> String {
     let task = &row.task;
@@ -491,7 +499,7 @@ pub fn note(row: &TaskRow) -> String {
 }
 
 impl SlotLine {
-    /// The state and what is worth telling about it, in one line.
+    /// Formats the state and the note as one line.
     #[must_use]
     pub fn what(&self) -> String {
         let note = escape::line(&self.note);
@@ -509,7 +517,7 @@ impl SlotLine {
 }
 
 impl Progress {
-    /// What it is, in words: `service web`, `node h3`.
+    /// Returns the subject for messages, such as `service web` or `node h3`.
     #[must_use]
     pub fn what(&self) -> String {
         if self.service.starts_with(NODE) {
@@ -519,7 +527,7 @@ impl Progress {
         }
     }
 
-    /// The command that shows its tasks.
+    /// Returns the `shoal` command that lists the tasks.
     #[must_use]
     pub fn command(&self) -> String {
         match self.service.strip_prefix(NODE) {
@@ -528,13 +536,13 @@ impl Progress {
         }
     }
 
-    /// How many slots are done.
+    /// Formats the slot count, such as `2/3 running`.
     #[must_use]
     pub fn count(&self) -> String {
         format!("{}/{} {}", self.done, self.total, self.word)
     }
 
-    /// Slots that are not there yet.
+    /// Returns the slots that have not reached the desired state.
     pub fn unsettled(&self) -> impl Iterator<Item = &SlotLine> {
         let done = |slot: &SlotLine| match self.word {
             "stopped" => slot.state.is_terminal(),
@@ -545,14 +553,14 @@ impl Progress {
         self.slots.iter().filter(move |slot| !done(slot))
     }
 
-    /// For how long it is still watched, in words.
+    /// Formats the remaining monitor period, if any.
     #[must_use]
     pub fn watched(&self) -> Option<String> {
         let ms = self.watched_ms?;
         Some(format!("{WATCHED}{} s more", ms.div_ceil(1_000)))
     }
 
-    /// One line: how many are done, whether they are watched, and what the others are at.
+    /// Formats one line with the slot count, the monitor countdown and up to three unsettled slots.
     #[must_use]
     pub fn summary(&self) -> String {
         let mut line = format!("{}: {}", self.service, self.count());

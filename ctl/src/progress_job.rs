@@ -1,4 +1,5 @@
-//! How far a job has come: its completions, and what its slots are at. The cluster itself says when it is over.
+//! Computes the progress of a job: its completion count and the status of its slots. The managers decide when
+//! a job has finished.
 
 use shoal_proto::job::{JobState, JobStatus};
 use shoal_proto::service::Mode;
@@ -6,10 +7,10 @@ use shoal_proto::service::Mode;
 use crate::client::{ServiceRow, TaskRow};
 use crate::progress::{Progress, SlotLine, Verdict, last_failed, per_slot, slot_line};
 
-/// What a job's slots are once they are done.
+/// Count label for a job's finished slots.
 pub(crate) const COMPLETED: &str = "completed";
 
-/// Looks at a job's newest iteration and all tasks of the service.
+/// Computes the progress of a job's current iteration. `tasks` may include earlier iterations.
 pub(crate) fn look(row: &ServiceRow, job: &JobStatus, tasks: &[TaskRow]) -> Progress {
     let now = tasks.iter().filter(|row| row.task.plan.revision == job.iteration);
     let newest = per_slot(now.clone(), |row| {

@@ -1,4 +1,4 @@
-//! Where a service stands, from what the cluster says of it.
+//! Tests of the progress computed from service and task listings.
 
 use shoal_proto::dependency::{Condition, Dependency};
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
@@ -197,7 +197,7 @@ fn the_first_tasks_of_a_service_are_watched_as_those_of_an_update() {
     let mut runs = task(1, 1, NEW, DesiredState::Running, TaskState::Running);
     let seen = look(&row, std::slice::from_ref(&runs));
     assert_eq!((seen.verdict, seen.watched_ms), (Verdict::Going, Some(5_000)));
-    // What is to run once, and did, has nothing left to prove.
+    // A one-shot task that has completed needs no monitoring.
     (runs.task.plan.desired, runs.task.status.state) = (DesiredState::Shutdown, TaskState::Complete);
     runs.task.plan.stop_reason = Some(Box::new(Reason::ConditionMet));
     assert_eq!(
@@ -222,7 +222,7 @@ fn the_task_that_failed_last_is_known_when_its_successor_is_there() {
     let of = |row: &ServiceRow, tasks: &[TaskRow]| look(row, tasks).failed.map(|slot| slot.task);
     let id = failed.task.id.to_string();
     assert_eq!(of(&paused, &[failed.clone(), earlier, next]).as_ref(), Some(&id));
-    // The way back leads from what failed to what runs.
+    // After a rollback, the failed task belongs to the revision that was rolled back.
     let back = service(1, Some((Direction::Rollback, RolloutState::Completed)));
     let before = task(3, 1, NEW, DesiredState::Running, TaskState::Running);
     (failed.task.plan.revision, failed.up_to_date) = (revision(OLD), false);
@@ -336,7 +336,7 @@ fn a_job_counts_completions_and_ends_when_the_cluster_says_so() {
     let tasks = [
         task(1, 1, NEW, DesiredState::Complete, TaskState::Complete),
         task(2, 2, NEW, DesiredState::Complete, TaskState::Running),
-        // Of an older iteration: nothing of it counts.
+        // This task belongs to an earlier iteration and must not count.
         task(0, 3, OLD, DesiredState::Shutdown, TaskState::Complete),
     ];
     let mut at = |state, reason| {

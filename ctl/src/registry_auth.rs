@@ -128,7 +128,7 @@ impl DockerConfig {
         }
     }
 
-    /// The registry's entry in `auths`. Keys may have a scheme and a path.
+    /// Returns the registry's entry in `auths`. Keys may have a scheme and a path.
     fn entry(&self, host: &str) -> Option<(&String, &AuthEntry)> {
         let auths = self.auths.as_ref()?;
         let is_for_host = |key: &str| {
@@ -189,7 +189,7 @@ fn run_helper(name: &str, key: &str) -> anyhow::Result<Option<Login>> {
         .spawn()
         .with_context(|| format!("cannot run {program}"))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A helper may exit without reading its input. Its exit status decides.
+        // A helper may exit without reading its input, so ignore write errors and rely on its exit status.
         let _ = stdin.write_all(key.as_bytes());
     }
     let output = child

@@ -1,15 +1,16 @@
-//! What the commands of one run share: which cluster is meant.
+//! Connection settings shared by all commands of one invocation.
 
 use crate::client::{Cluster, Freshness, Target};
 
-/// Which cluster the command is for; connected to when first needed, so that what is wrong with a file is said offline.
+/// Selects the target cluster. The connection is opened on demand, so that file errors are reported without a
+/// cluster.
 #[derive(Debug, Clone)]
 pub struct Session {
-    /// A manager's address, where one was named.
+    /// Manager address, if specified.
     pub host: Option<String>,
-    /// A context's name, where one was named.
+    /// Context name, if specified.
     pub context: Option<String>,
-    /// How old an answer may be.
+    /// Whether stale reads are allowed.
     pub freshness: Freshness,
 }
 
@@ -17,7 +18,7 @@ impl Session {
     /// Connects to the cluster.
     ///
     /// # Errors
-    /// When none is known or no manager answers.
+    /// If no cluster is configured or no manager responds.
     pub async fn cluster(&self) -> anyhow::Result<Cluster> {
         let target = Target::find(self.host.as_deref(), self.context.as_deref())?;
         Cluster::connect(target, self.freshness).await

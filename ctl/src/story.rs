@@ -1,5 +1,6 @@
-//! What a change means to an operator: which thing, what happened to it, and why. Pure. Changes that mean nothing to
-//! anybody, such as the cleaning of the history, are no part of the story.
+//! Converts object changes into events for `shoal events`: the object, the change and its cause.
+//!
+//! Changes that do not matter to an operator, such as pruning the task history, produce no event.
 
 use serde_json::{Value, json};
 use shoal_proto::node::{Availability, HOST_SHUTDOWN, Node, NodeState};
@@ -14,27 +15,27 @@ use crate::client::{ContentKind, ContentRow, TaskRow, Thing};
 use crate::progress::note;
 use crate::render::inspect;
 
-/// One thing that happened.
+/// One line of event output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Told {
-    /// When; none for what was removed: that leaves no time.
+    /// Time of the event. `None` if the change leaves no timestamp, as with a deleted object.
     pub at: Option<Timestamp>,
-    /// node, service, task, …
+    /// Object type, such as `node`, `service` or `task`.
     pub kind: &'static str,
-    /// `web.2`, `h3`.
+    /// Object name, such as `web.2` or `h3`.
     pub name: String,
-    /// The service it is about, or its own; else empty.
+    /// Name of the service that the event concerns, or empty.
     pub service: String,
-    /// The node it is about, or its own; else empty.
+    /// Name of the node that the event concerns, or empty.
     pub node: String,
-    /// In a word, for filters: `failed`, `down`, `updated`.
+    /// Event name for filters, such as `failed`, `down` or `updated`.
     pub event: String,
-    /// The same in a few words, with the reason.
+    /// Human-readable description, including the reason.
     pub words: String,
 }
 
 impl Told {
-    /// For programs.
+    /// Converts the event to JSON.
     #[must_use]
     pub fn as_data(&self, index: u64) -> Value {
         json!({
@@ -50,7 +51,7 @@ impl Told {
     }
 }
 
-/// The story of one change; empty where nobody would want to know.
+/// Returns the events for one object change. Irrelevant changes yield none.
 #[must_use]
 pub fn tell(before: Option<&Thing>, after: Option<&Thing>) -> Vec<Told> {
     match (before, after) {
@@ -76,7 +77,8 @@ pub fn tell(before: Option<&Thing>, after: Option<&Thing>) -> Vec<Told> {
                 "its rules changed".to_owned(),
             )]
         }
-        // A task that is forgotten ended before, a service was removed before it is gone.
+        // No event: a task's termination, or the removal of a service or stack, was reported before its
+        // record is deleted.
         (Some(Thing::Task(_) | Thing::Service(_) | Thing::Stack(_)), None) => Vec::new(),
         (Some(thing), None) => plain(thing, "removed", None),
         (None, Some(thing)) => plain(thing, "created", meta(thing)),
@@ -108,7 +110,8 @@ pub(crate) fn told(
     }
 }
 
-/// `by ann (service update web)`; nothing for what the cluster does by itself.
+/// Formats the author of a change, such as ` by ann (service update web)`. Empty for changes that the cluster
+/// makes itself.
 fn by(meta: &Meta) -> String {
     match (&meta.cause.actor, meta.cause.action.as_str()) {
         (Actor::Leader, _) => String::new(),
@@ -130,7 +133,7 @@ fn meta(thing: &Thing) -> Option<&Meta> {
     }
 }
 
-/// Made or removed, and nothing more to say.
+/// Builds a plain creation or removal event.
 fn plain(thing: &Thing, event: &str, meta: Option<&Meta>) -> Vec<Told> {
     let (kind, name) = match thing {
         Thing::Node(node) => ("node", node.name()),

@@ -1,4 +1,4 @@
-//! What operators are told of changes.
+//! Tests of the events derived from object changes.
 
 use std::sync::Arc;
 

@@ -1,14 +1,14 @@
-//! The operator's own terminal, lent to a command elsewhere: every key goes there as it is, until the guard is dropped.
+//! Local terminal handling for interactive remote commands: raw mode, window size and signals.
 
 use shoal_proto::command::TerminalSize;
 
-/// Assumed where the terminal does not tell.
+/// Fallback when the terminal size is unavailable.
 const USUAL: TerminalSize = TerminalSize {
     rows: 24,
     columns: 80,
 };
 
-/// The size of the terminal behind standard output.
+/// Returns the size of the terminal on standard output.
 #[must_use]
 pub(crate) fn size() -> TerminalSize {
     let size = console::Term::stdout().size_checked();
@@ -25,11 +25,12 @@ mod system {
     use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
     use tokio::signal::unix::{Signal, SignalKind, signal};
 
-    /// A terminal that passes on every key. Dropped, it is as it was.
+    /// Keeps the terminal in raw mode, so that every key is forwarded. Restores the previous settings on
+    /// drop.
     pub(crate) struct Raw(Termios);
 
     impl Raw {
-        /// Makes the terminal behind standard input so.
+        /// Puts the terminal on standard input into raw mode.
         pub(crate) fn begin() -> std::io::Result<Self> {
             let before = tcgetattr(stdin())?;
             let mut raw = before.clone();
@@ -41,12 +42,12 @@ mod system {
 
     impl Drop for Raw {
         fn drop(&mut self) {
-            // A terminal that is gone needs nothing.
+            // Ignore errors, since the terminal may already be closed.
             tcsetattr(stdin(), OptionalActions::Now, &self.0).ok();
         }
     }
 
-    /// Signals that concern the terminal.
+    /// Listener for SIGWINCH, SIGHUP and SIGTERM.
     pub(crate) struct Changes {
         size: Signal,
         hang_up: Signal,
@@ -62,7 +63,7 @@ mod system {
             })
         }
 
-        /// The terminal has another size; none when it is gone, or this program is to end.
+        /// Waits for a window resize. Returns `None` on SIGHUP or SIGTERM.
         pub(crate) async fn next(&mut self) -> Option<()> {
             tokio::select! {
                 _ = self.size.recv() => Some(()),

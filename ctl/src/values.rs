@@ -1,27 +1,27 @@
-//! Values as operators type them: durations, sizes, processor shares. Text in, numbers with units out, and back.
+//! Parses and formats the values that operators type: durations, sizes and CPU counts.
 
 use std::fmt::Write as _;
 
 use shoal_proto::container::Recursion;
 
-/// Why a value cannot be read.
+/// An error from parsing a value. Each variant holds the input text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
-    /// Not a duration.
+    /// Invalid duration.
     #[error("{0:?} is not a duration: write numbers with units, such as 90s, 1m30s or 500ms")]
     Duration(String),
-    /// Not a size.
+    /// Invalid size.
     #[error("{0:?} is not a size: write bytes or a number with a unit, such as 512k, 64m or 2g")]
     Bytes(String),
-    /// Not a number of processors.
+    /// Invalid CPU count.
     #[error("{0:?} is not a number of CPUs: write a number with at most nine decimals, such as 0.5 or 2")]
     Cpus(String),
 }
 
-/// A Go-style duration (`1m30s`, `500ms`, `1.5h`, `0`) in milliseconds. Smaller units round up to a millisecond.
+/// Parses a Go-style duration (`1m30s`, `500ms`, `1.5h`, `0`) into milliseconds, rounding up.
 ///
 /// # Errors
-/// When the text is anything else, or negative.
+/// If the text is malformed or negative.
 pub fn duration_ms(text: &str) -> Result<u64, Invalid> {
     let invalid = || Invalid::Duration(text.to_owned());
     if text == "0" {
@@ -59,7 +59,7 @@ fn unit_ns(unit: &str) -> Option<f64> {
     })
 }
 
-/// The shortest Go-style writing of a duration: 90,000 is `1m30s`.
+/// Formats milliseconds as a compact Go-style duration: 90,000 becomes `1m30s`.
 #[must_use]
 pub fn show_duration(ms: u64) -> String {
     let (hours, minutes, seconds, rest) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60, ms % 1_000);
@@ -72,10 +72,10 @@ pub fn show_duration(ms: u64) -> String {
     if out.is_empty() { "0s".to_owned() } else { out }
 }
 
-/// A size in bytes: `1024`, `64m`, `1.5g`, `10MiB`; units are powers of 1024 as Docker reads them.
+/// Parses a size (`1024`, `64m`, `1.5g`, `10MiB`) into bytes. As in Docker, units are powers of 1024.
 ///
 /// # Errors
-/// When the text is anything else, or negative.
+/// If the text is malformed or negative.
 pub fn bytes(text: &str) -> Result<u64, Invalid> {
     let invalid = || Invalid::Bytes(text.to_owned());
     let text = text.trim();
@@ -101,7 +101,7 @@ pub fn bytes(text: &str) -> Result<u64, Invalid> {
     }
 }
 
-/// A size with the unit that leaves it short: 1,536 is `1.5KiB`.
+/// Formats a size with a binary unit: 1,536 becomes `1.5KiB`.
 #[must_use]
 pub fn show_bytes(size: u64) -> String {
     let mut size = size as f64;
@@ -115,10 +115,10 @@ pub fn show_bytes(size: u64) -> String {
     format!("{size:.0}EiB")
 }
 
-/// A number of processors in billionths: `0.5` is 500,000,000. Exact to the last decimal.
+/// Parses a CPU count into billionths of a CPU, without rounding: `0.5` becomes 500,000,000.
 ///
 /// # Errors
-/// When the text is anything else, negative, or has more than nine decimals.
+/// If the text is malformed, negative or has more than nine decimals.
 pub fn nano_cpus(text: &str) -> Result<u64, Invalid> {
     let invalid = || Invalid::Cpus(text.to_owned());
     let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));
@@ -139,10 +139,10 @@ pub fn nano_cpus(text: &str) -> Result<u64, Invalid> {
         .ok_or_else(invalid)
 }
 
-/// What becomes of mounts below a bind mount, in Docker's words.
+/// Parses Docker's `bind-recursive` option, which controls the submounts of a bind mount.
 ///
 /// # Errors
-/// Another word.
+/// If the value is unknown.
 pub fn recursion(text: &str) -> Result<Recursion, String> {
     match text {
         "enabled" => Ok(Recursion::Enabled),

@@ -1,6 +1,16 @@
-//! Waiting for services until they are what was asked for, and for nodes until they are drained, and telling how it goes.
+//! Waits for services to converge or be removed and for nodes to drain, and displays their progress.
 //!
-//! Ctrl-C ends the waiting, never the operation.
+//! The caller assigns a `Goal` to each service or node id. Each iteration of the wait loop then:
+//!
+//! 1. Fetches the services and tasks, and computes a `Progress` for each goal.
+//! 2. Updates the display and checks whether the wait is over.
+//! 3. Prints the first failure of each service, with the end of the task's log.
+//! 4. Waits for the next change in the cluster.
+//!
+//! The timeout measures time without progress, not total time, and only a state that has not been seen before
+//! counts as progress. A separate crash timeout ends the wait when only crash loops remain.
+//!
+//! Ctrl-C and timeouts end only the wait. The operation continues in the cluster.
 
 mod args;
 mod look;
@@ -20,30 +30,30 @@ use crate::progress::{Failure, Progress, Verdict};
 use crate::render::output::Format;
 use crate::render::progress::{Display, Loudness};
 
-/// After so long it is told what is waited for.
+/// Time without progress after which a "still waiting" line is printed.
 const TELL_AFTER: Duration = Duration::from_secs(10);
-/// What is waited for.
+/// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
-    /// The service runs what was asked for; a rollback on the way is a failure.
+    /// The service runs the requested spec. A rollback counts as a failure.
     Converged,
-    /// The same, where a rollback is what was asked for, or happened before.
+    /// Like `Converged`, but a rollback counts as success, because it was requested or happened earlier.
     Settled,
-    /// The same, of a service in which the order changed nothing that runs: what ails it counts no more once the managers
-    /// say that the order is carried out.
+    /// Like `Settled`, for a service in which the request changed no tasks. Its existing problems are ignored
+    /// once the managers report the request as complete.
     Found,
-    /// No task of the service is still to move elsewhere, however the service is otherwise.
+    /// No task of the service is still due to move to another node. The service's health is ignored.
     Moved,
-    /// The service is gone, and no container of it is left.
+    /// The service is removed and all of its containers have stopped.
     Removed,
-    /// No task is left on the node that has this id.
+    /// The node with this id has no tasks left.
     Drained,
 }
 
-/// Waits for services with one goal, by id.
+/// Waits until all services in `ids` reach the same goal.
 ///
 /// # Errors
-/// As [`all`].
+/// Same as [`all`].
 pub async fn services(
     cluster: &mut Cluster,
     ids: Vec<String>,
@@ -53,15 +63,15 @@ pub async fn services(
     all(cluster, each(ids, goal), args).await
 }
 
-/// The same goal for all.
+/// Assigns the same goal to each id.
 pub fn each(ids: Vec<String>, goal: Goal) -> BTreeMap<String, Goal> {
     ids.into_iter().map(|id| (id, goal)).collect()
 }
 
-/// Waits for services, all at once and each with its goal, by id.
+/// Waits until every id reaches its goal, then prints the final status.
 ///
 /// # Errors
-/// How it ended, if not as wanted; or when no manager answers for longer than an election takes.
+/// If a goal is not reached, or no manager responds for longer than an election takes.
 pub async fn all(
     cluster: &mut Cluster,
     goals: BTreeMap<String, Goal>,
@@ -73,7 +83,7 @@ pub async fn all(
     Ok(exit)
 }
 
-/// The word for having reached these goals. `None` if there are none.
+/// Returns the status to print once these goals are reached, or `None` if there are no goals.
 #[must_use]
 pub fn done_word(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
     let all = |meant: Goal| goals.values().all(|goal| *goal == meant);
@@ -85,10 +95,11 @@ pub fn done_word(goals: &BTreeMap<String, Goal>) -> Option<&'static str> {
     }
 }
 
-/// As [`all`], without the last word. `is_carried_out` asks the managers whether the order is, for the sake of [`Goal::Found`].
+/// Like [`all`], but does not print the final status. `is_carried_out` queries the managers for whether the
+/// request is complete, which [`Goal::Found`] depends on.
 ///
 /// # Errors
-/// As [`all`].
+/// Same as [`all`].
 pub async fn until_carried_out<F>(
     cluster: &mut Cluster,
     goals: BTreeMap<String, Goal>,
@@ -114,7 +125,7 @@ where
         Format::Table => Loudness::of_terminal(),
     };
     let drains = goals.values().any(|goal| *goal == Goal::Drained);
-    // Which services a drain concerns is not known before it is over.
+    // Watch all services, because those affected by a drain are not known in advance.
     let watched = if drains {
         Vec::new()
     } else {
@@ -155,7 +166,7 @@ where
     }
 }
 
-/// How the waiting ended.
+/// The outcome of a wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum End {
     Done,
@@ -163,12 +174,13 @@ enum End {
     Failed(String),
     /// Tasks kept crashing for the whole crash timeout.
     Crashing(String),
-    /// Somebody else removed what was waited for.
+    /// Another client removed the service or node.
     Gone(String),
     NoProgress,
     Interrupted,
 }
 
+/// State of one wait, carried from poll to poll.
 struct Waiting {
     display: Display,
     goals: BTreeMap<String, Goal>,
@@ -177,18 +189,18 @@ struct Waiting {
     progressed: Instant,
     give_up_after: Duration,
     told: bool,
-    /// Services whose update only watches its tasks, since when that was seen.
+    /// When each service was first seen in its monitor period.
     watched: BTreeMap<String, Instant>,
-    /// Services that are not waited for any longer, although something ails them.
+    /// Unhealthy services that are no longer waited for.
     excused: BTreeSet<String>,
     /// The nodes that were reported as down.
     down_nodes: BTreeSet<String>,
     crash_timeout: Duration,
-    /// Since when crashing services, and those that depend on them, are all that is left.
+    /// Start of the period in which only crashing services and their dependents have remained.
     crashing_since: Option<Instant>,
-    /// The services whose first failure was reported.
+    /// The services for which a failure has been printed.
     failures: BTreeSet<String>,
-    /// The decisions that were reported.
+    /// The rollback and pause messages that have been printed.
     decisions: BTreeSet<String>,
 }
 
@@ -217,13 +229,13 @@ impl Waiting {
         }
     }
 
-    /// Whether something ails a service that the order found like that.
+    /// Returns true if the service is unhealthy but the request did not change its tasks.
     fn was_ill(&self, progress: &Progress) -> bool {
         let is_well = matches!(progress.verdict, Verdict::Converged | Verdict::RolledBack(_));
         !is_well && self.goals.get(&progress.id) == Some(&Goal::Found)
     }
 
-    /// Waits no longer for services that the order found ill, and says so.
+    /// Treats services with pre-existing problems as converged, and warns once about each.
     fn excuse(&mut self, found: &mut [Progress]) {
         for progress in found {
             if !self.was_ill(progress) {
@@ -272,7 +284,8 @@ impl Waiting {
         }
     }
 
-    /// What is left of the time for which updates watch their tasks, by the clock here: that of the cluster may differ.
+    /// Replaces each monitor period with its remaining time. Uses the local clock, because the cluster's
+    /// clock may differ.
     fn count_down(&mut self, found: &mut [Progress]) {
         for progress in found {
             let Some(whole_ms) = progress.watched_ms else {
@@ -284,14 +297,14 @@ impl Waiting {
                 .entry(progress.id.clone())
                 .or_insert_with(Instant::now);
             let passed_ms = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-            // In whole seconds, so that not every look is news.
+            // Round up to whole seconds, so that not every poll counts as a change.
             let left_ms = whole_ms.saturating_sub(passed_ms).div_ceil(1_000) * 1_000;
             progress.watched_ms = (left_ms > 0).then_some(left_ms);
         }
     }
 
-    /// Tasks of a removed service are forgotten soon after their end, and those of a drained node are not looked for
-    /// elsewhere; they count as done all the same.
+    /// Counts tasks that have disappeared from the listing as done. A removed service's tasks are pruned soon
+    /// after they stop, and a drain lists only the tasks still on the node.
     fn count_forgotten(&self, found: &mut [Progress]) {
         let removed = |id: &str| matches!(self.goals.get(id), Some(Goal::Removed | Goal::Drained));
         for progress in found.iter_mut().filter(|progress| removed(&progress.id)) {
@@ -302,7 +315,8 @@ impl Waiting {
         }
     }
 
-    /// A service that is to run, or a node that drains, and that is not there any more; by its name if that was heard.
+    /// Returns a service or node that has disappeared although its goal is not removal. Uses its name if an
+    /// earlier poll saw it, and its id otherwise.
     fn gone(&self, found: &[Progress]) -> Option<String> {
         let meant = self.goals.iter().filter(|(_, goal)| **goal != Goal::Removed);
         let gone = meant
@@ -334,7 +348,8 @@ impl Waiting {
             (true, true, true) => Some(End::Done),
             (true, true, false) => too_long(),
             (true, false, true) => Some(End::RolledBack(rolled_back.join("; "))),
-            // What waits for something that failed does so until somebody sees to it.
+            // Services that depend on a failed service stay blocked until an operator intervenes, so report
+            // them too.
             _ => {
                 failed.append(&mut rolled_back);
                 failed.append(&mut waits);
@@ -343,7 +358,8 @@ impl Waiting {
         }
     }
 
-    /// Ends the wait once only crash loops have been left for the crash timeout. Many programs crash until their database is up.
+    /// Ends the wait once only crash loops have remained for the crash timeout. The delay allows for programs
+    /// that crash until their database is up.
     fn crash_loop(&mut self) -> Option<End> {
         let going: Vec<&Progress> = self
             .last
@@ -364,7 +380,8 @@ impl Waiting {
         has_lasted.then(|| End::Crashing(going.iter().map(describe).collect::<Vec<_>>().join("; ")))
     }
 
-    /// The services that failed, each with the task that did so last. Its slot may have another task by now.
+    /// Returns the failed services, each with its most recent failed task. That task may already have been
+    /// replaced.
     fn blamed(&self) -> impl Iterator<Item = (&Progress, &Failure)> {
         let has_failed = |p: &&Progress| match p.verdict {
             Verdict::Paused(_) | Verdict::GivenUp(_) | Verdict::RolledBack(_) => true,
@@ -377,7 +394,7 @@ impl Waiting {
             .filter_map(|p| Some((p, p.failed.as_ref()?)))
     }
 
-    /// The command that shows the first that is not done.
+    /// Returns the command that lists the tasks of the first unfinished service or node.
     fn unfinished(&self) -> Option<String> {
         let going = self.last.iter().find(|p| p.verdict.is_open());
         going.or(self.last.first()).map(Progress::command)

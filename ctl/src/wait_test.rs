@@ -1,4 +1,4 @@
-//! When waiting ends, and what is said of it.
+//! Tests of when a wait ends and how its outcome is reported.
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! What the real program makes of a manager's answers: how it ends, and what it tells programs.
+//! Runs the `shoal` binary against a mock manager and checks its exit codes and output.
 #![cfg(unix)]
 
 use std::convert::Infallible;
@@ -29,10 +29,10 @@ use tonic::server::{Grpc, NamedService};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-/// What a call of this name is answered, as bytes. None at all are an answer in which everything is empty.
+/// Maps a gRPC method name to an encoded response. Empty bytes decode as the default message.
 type Answers = dyn Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync;
 
-/// A manager that is one in name only. The last request of each name is kept in a file of the folder.
+/// A mock manager. Saves the last request of each method to a file named after the method.
 #[derive(Clone)]
 struct Manager(Arc<Answers>, PathBuf);
 
@@ -55,7 +55,7 @@ impl tower::Service<http::Request<Body>> for Manager {
         let heard = self.1.join(method);
         Box::pin(async move {
             let fixed = tower::service_fn(move |asked: Request<Vec<u8>>| {
-                // The folder may have gone with a program that did not wait for its answer.
+                // The directory may already be deleted if the CLI exited without waiting for the response.
                 std::fs::write(&heard, asked.into_inner()).ok();
                 let answer = answer.clone();
                 async move { answer.map(Response::new) }
@@ -65,7 +65,7 @@ impl tower::Service<http::Request<Body>> for Manager {
     }
 }
 
-/// Passes messages on as bytes.
+/// A gRPC codec that passes messages through as bytes.
 #[derive(Debug, Clone, Copy)]
 struct Raw;
 
@@ -105,7 +105,7 @@ impl Decoder for Raw {
     }
 }
 
-/// Runs the program in a folder with a small file, where a manager gives these answers.
+/// Runs `shoal` to completion against a mock manager, in a directory with small Compose files.
 async fn run<A>(args: &str, answers: A) -> Output
 where
     A: Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
@@ -119,7 +119,7 @@ async fn end(child: Child) -> Output {
     ended.expect("it is waited for").expect("it has ended")
 }
 
-/// Starts it; it gets no answer before somebody waits.
+/// Spawns `shoal`. The mock manager shares the test's thread, so it does not respond until the test awaits.
 fn start<A>(args: &str, answers: A) -> (tempfile::TempDir, Child)
 where
     A: Fn(&str) -> Result<Vec<u8>, Status> + Send + Sync + 'static,
@@ -150,7 +150,7 @@ where
     (folder, child)
 }
 
-/// What was printed for programs, line by line.
+/// Parses standard output as JSON lines.
 fn lines(output: &Output) -> Vec<Value> {
     let text = String::from_utf8_lossy(&output.stdout);
     let read = |line: &str| serde_json::from_str(line).unwrap_or_else(|_| panic!("no data: {line}"));
@@ -161,7 +161,7 @@ fn stack_id() -> StackId {
     StackId::new(Timestamp::ZERO, 1)
 }
 
-/// A deployment as revision 2, of which one change is told.
+/// Returns a deploy response for revision 2 that creates one network.
 fn deployed() -> Vec<u8> {
     let network = wire::StackChange {
         kind: "network".to_owned(),
@@ -178,7 +178,7 @@ fn deployed() -> Vec<u8> {
     answer.encode_to_vec()
 }
 
-/// A revision of the stack in which its service runs this.
+/// Returns a stack revision in which the service runs the service revision `runs`.
 fn revision(number: u64, runs: u128) -> StackRevision {
     StackRevision {
         number,
@@ -193,7 +193,7 @@ fn revision(number: u64, runs: u128) -> StackRevision {
     }
 }
 
-/// The stack with these revisions.
+/// Returns an encoded stack with the given revisions.
 fn stack(revisions: &[StackRevision]) -> Vec<u8> {
     let stack = Stack {
         id: stack_id(),
@@ -209,7 +209,7 @@ fn service_id() -> ServiceId {
     ServiceId::new(Timestamp::ZERO, 1)
 }
 
-/// A deployment as revision 2, with what it did to the stack's service.
+/// Returns a deploy response for revision 2 that applies the change `what` to the service.
 fn deployed_service(what: &str) -> Vec<u8> {
     let service = wire::StackChange {
         kind: "service".to_owned(),
@@ -227,7 +227,7 @@ fn deployed_service(what: &str) -> Vec<u8> {
     answer.encode_to_vec()
 }
 
-/// The stack's service, which has run before.
+/// Returns a listing of the stack's only service, which already has a good revision.
 fn services() -> Vec<u8> {
     let revision = RevisionId::new(Timestamp::ZERO, 2).to_string();
     let service = json!({
@@ -258,7 +258,7 @@ fn services() -> Vec<u8> {
     services.encode_to_vec()
 }
 
-/// Its task.
+/// Returns a listing of the service's only task, in the given state.
 fn tasks(state: TaskState) -> Vec<u8> {
     let revision = RevisionId::new(Timestamp::ZERO, 2);
     let task = Task {
@@ -337,7 +337,7 @@ async fn a_deployment_that_another_one_overtook_is_no_success() {
     let words = String::from_utf8_lossy(&ended.stderr);
     assert!(words.contains("overtaken by revision 3 (bob)"), "{words}");
     assert_eq!(ended.status.code(), Some(7));
-    // One about other services is none of its business.
+    // A later revision that leaves this service unchanged does not supersede the deployment.
     let ended = followed_by(2).await;
     let words = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.code(), Some(0), "{words}");
@@ -349,7 +349,7 @@ async fn a_variable_that_makes_a_second_stack_of_the_same_files_is_told() {
     let ended = run(
         "stack diff --env-file new.env -c named.yaml --pull never",
         move |method| match method {
-            // The stack of the variable's name has no service, and that of the files' name has one.
+            // The stack named by the variable has no services, and the stack named in the file has one.
             "ListServices" if asked.fetch_add(1, Ordering::Relaxed) == 1 => Ok(services()),
             _ => Ok(Vec::new()),
         },
@@ -491,7 +491,7 @@ async fn a_stack_that_is_going_away_is_waited_for_when_its_removal_is_asked_for_
     let (tasks, asked) = (tasks.encode_to_vec(), AtomicUsize::new(0));
     let ended = run("stack rm shop", move |method| match method {
         "GetStack" => Err(Status::not_found("no stack \"shop\" is known")),
-        // Gone at the third look.
+        // The task is gone from the third request on.
         "ListTasks" if asked.fetch_add(1, Ordering::Relaxed) < 2 => Ok(tasks.clone()),
         _ => Ok(Vec::new()),
     });

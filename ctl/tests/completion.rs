@@ -1,4 +1,4 @@
-//! Completion as a shell meets it: the real program, the real script, a manager that is one in name only.
+//! End-to-end tests of shell completion, with the real binary, the real script and a mock manager.
 
 #[path = "../src/complete/manager_test.rs"]
 mod manager;
@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use manager::Manager;
 use tokio::runtime::Runtime;
 
-/// Until a machine that is busy with other things answers within the program's own short patience.
+/// How long to retry. On a busy machine, single attempts can exceed the CLI's short completion timeout.
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// A home without contexts, and a manager on a socket in it.
+/// A configuration directory without contexts, with a mock manager listening on a socket inside it.
 struct Home {
     folder: tempfile::TempDir,
     _runtime: Runtime,
@@ -53,8 +53,8 @@ impl Home {
         self.run(&program_path(), arguments)
     }
 
-    /// What the script of bash leaves for a line, whose words are as bash breaks them: each reply in brackets, then
-    /// the options of the completion.
+    /// Runs the bash completion for `line`, where `words` is bash's tokenisation of it. Returns each reply in
+    /// brackets, followed by the `compopt` options.
     fn bash(&self, line: &str, words: &[&str]) -> String {
         let words: Vec<String> = words.iter().map(|word| format!("'{word}'")).collect();
         let text = format!(
@@ -78,7 +78,7 @@ fn program_path() -> PathBuf {
     PathBuf::from(env!("CARGO_BIN_EXE_shoal"))
 }
 
-/// Asks until it is so: an answer that came too late is empty.
+/// Retries until the completion equals `wanted`. A completion that times out is empty.
 fn until(wanted: &str, ask: impl Fn() -> String) {
     let begin = Instant::now();
     loop {
@@ -110,7 +110,7 @@ fn bash_takes_the_script_and_completes_names_of_the_cluster() {
             &["shoal", "service", "scale", "web", "=", ""],
             " nospace",
         ),
-        // Bash replaces what stands behind the = or : alone.
+        // Bash replaces only the text after `=` or `:`.
         (
             "shoal service update --network-add=ba",
             &["shoal", "service", "update", "--network-add", "=", "ba"],

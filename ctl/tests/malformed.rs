@@ -1,5 +1,5 @@
-//! Files that are broken, by accident or on purpose, through the whole of `shoal stack check`: the real program, with a
-//! second of processor time and a bounded memory for each. All are refused with a reason; none is too much.
+//! Runs the `shoal` binary on malformed and hostile Compose files, under CPU and memory limits. Each file
+//! must be rejected with a specific error and within the limits.
 
 #[path = "malformed/corpus.rs"]
 mod corpus;
@@ -10,14 +10,15 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-/// Address space of the program, in KiB: its own text, the runtime and 2 MiB of YAML at its worst.
+/// Address space limit. Covers the binary, the runtime and 2 MiB of worst-case YAML.
 const MEMORY_KIB: u64 = 768 * 1024;
-/// An unoptimised build may take longer than what users get.
+/// CPU time limit per file. Debug builds get longer, because they are unoptimised.
 const CPU_SECONDS: u64 = if cfg!(debug_assertions) { 15 } else { 1 };
-/// `Exit::Usage`: the file is invalid.
+/// Exit code for an invalid file (`Exit::Usage`).
 const INVALID: i32 = 2;
 
-/// Runs the program on a file, within the limits. Where it asks for a manager there is none, and its exit code tells.
+/// Runs `shoal stack` on a file under the limits. No manager exists, so an attempt to connect shows up as a
+/// different exit code.
 fn run(verb: &str, folder: &Path, file: &str) -> Output {
     let limits = format!("ulimit -v {MEMORY_KIB}; ulimit -t {CPU_SECONDS}; exec \"$0\" \"$@\"");
     Command::new("sh")
@@ -30,11 +31,11 @@ fn run(verb: &str, folder: &Path, file: &str) -> Output {
         .expect("a shell starts")
 }
 
-/// What is wrong with how a file was met, if anything is.
+/// Describes the mismatch if the file was not rejected with the expected message.
 fn complaint(output: &Output, wanted: &str) -> Option<String> {
     let all = String::from_utf8_lossy(&output.stderr);
     let start: String = all.chars().take(600).collect();
-    // The lines below a title are from the file itself, and hold nearly any word that is looked for.
+    // Search only the title lines. The others quote the file, which often contains the expected text.
     let is_title = |line: &&str| line.starts_with("error: ") || line.starts_with("warning: ");
     let said: String = all.lines().filter(is_title).collect();
     if output.status.code() != Some(INVALID) {
@@ -43,7 +44,7 @@ fn complaint(output: &Output, wanted: &str) -> Option<String> {
     (!said.contains(wanted)).then(|| format!("does not say {wanted:?}: {start}"))
 }
 
-/// What is wrong with how the broken files were met by a command.
+/// Runs a command on every corpus file and returns the mismatches.
 fn complaints(verb: &str) -> Vec<String> {
     let folder = tempfile::tempdir().expect("there is room for a folder");
     let mut wrong = Vec::new();

@@ -1,10 +1,11 @@
-//! What the real program says of an output that cannot be written: a redirected answer must not be lost in silence.
+//! Tests that the `shoal` binary reports write errors on standard output, so that redirected output is never
+//! lost silently.
 #![cfg(target_os = "linux")]
 
 use std::fs::File;
 use std::process::{Command, Output, Stdio};
 
-/// Prints a file of Compose to `output`.
+/// Runs `shoal stack config` with standard output redirected to `output`.
 fn printed(output: impl Into<Stdio>) -> Output {
     let folder = tempfile::tempdir().expect("there is room for a folder");
     std::fs::write(

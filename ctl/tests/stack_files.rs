@@ -1,5 +1,5 @@
-//! The files of a stack through the real program, without a cluster: what is said of them, in which form, and with which
-//! exit code.
+//! Runs the `shoal stack` commands on Compose files without a cluster, and checks their diagnostics, output
+//! formats and exit codes.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-/// It can be deployed, and there is something to say.
+/// A deployable file that produces one warning.
 const WARNED: &str = "services: {web: {image: nginx, command: 'echo ${WORD}'}}\n";
 
 fn shoal(folder: &Path, arguments: &[&str]) -> Command {
@@ -18,7 +18,7 @@ fn shoal(folder: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// Exit code, standard output and standard error.
+/// Runs the command and returns its exit code, standard output and standard error.
 fn ended(mut command: Command) -> (Option<i32>, String, String) {
     let Output {
         status,

@@ -1,12 +1,14 @@
-//! Relative paths of one folder's file, written anew for another folder, so that a tree made of many files has all its
-//! paths begin at one place. They stay relative: a path that begins with `/` is the nodes' own in a mount.
+//! Rewrites the relative paths in a Compose file for a different base directory, so that all paths in a tree
+//! merged from several files share one base.
+//!
+//! The paths stay relative, because an absolute mount source refers to the node's file system.
 
 use std::path::{Component, Path as FilePath, PathBuf};
 
 use super::short;
 use super::tree::{Entry, Node, Value};
 
-/// Writes the paths of a whole file, which begin at `from`, so that they begin at `to`.
+/// Rewrites all paths in `tree` that are relative to `from` so that they are relative to `to`.
 pub(super) fn relocate(tree: &mut Node, from: &FilePath, to: &FilePath) {
     let Some(prefix) = between(to, from) else { return };
     for service in each(tree, "services") {
@@ -45,7 +47,7 @@ pub(super) fn relocate(tree: &mut Node, from: &FilePath, to: &FilePath) {
     }
 }
 
-/// Names the folder that a `build:` means without saying so: elsewhere it would be another one.
+/// Makes the default build context `.` explicit, so that it is relocated like any other path.
 fn name_context(build: &mut Node) {
     let place = build.place;
     let Value::Map(build) = &mut build.value else {
@@ -61,7 +63,7 @@ fn name_context(build: &mut Node) {
     }
 }
 
-/// The way from one folder to another; none when they are one.
+/// Returns the relative path from one directory to another, or `None` if they are the same.
 fn between(from: &FilePath, to: &FilePath) -> Option<String> {
     let below = to.strip_prefix(from).ok().filter(|way| !way.is_absolute());
     let way = match below {
@@ -81,7 +83,7 @@ fn real(folder: &FilePath) -> PathBuf {
     folder.canonicalize().unwrap_or_else(|_| folder.to_path_buf())
 }
 
-/// Up to what both have in common, and down again.
+/// Builds a relative path that goes up to the common ancestor and then down to `to`.
 fn around(from: &FilePath, to: &FilePath) -> PathBuf {
     let common = from
         .components()
@@ -102,7 +104,8 @@ fn moved(path: &str, prefix: &str) -> Option<String> {
     Some(format!("{start}{prefix}/{path}"))
 }
 
-/// `./x:/y:ro`; a name without a dot in front is a volume's.
+/// Relocates the source of a short mount such as `./x:/y:ro`. A source without a leading dot, such as a
+/// volume name, is left alone.
 fn mount(text: &str, prefix: &str) -> Option<String> {
     let source = short::mount(text)?
         .source
@@ -110,7 +113,7 @@ fn mount(text: &str, prefix: &str) -> Option<String> {
     Some(format!("{}{}", moved(&source, prefix)?, &text[source.len()..]))
 }
 
-/// `seccomp=./profile.json`
+/// Relocates the path in an option such as `seccomp=./profile.json`.
 fn security(text: &str, prefix: &str) -> Option<String> {
     let path = short::seccomp_profile(text)?;
     let option = &text[..text.len() - path.len()];
@@ -139,7 +142,7 @@ fn text(node: &mut Node, change: impl FnOnce(&str) -> Option<String>) {
     }
 }
 
-/// The value of a key, when there is a mapping with it.
+/// Returns the value of `key` if `node` is a mapping that contains it.
 pub(super) fn get<'t>(node: &'t mut Node, key: &str) -> Option<&'t mut Node> {
     match &mut node.value {
         Value::Map(map) => map.get_mut(key),
@@ -147,7 +150,7 @@ pub(super) fn get<'t>(node: &'t mut Node, key: &str) -> Option<&'t mut Node> {
     }
 }
 
-/// The values of a mapping of names.
+/// Iterates over the values of the mapping under `key`, such as all services.
 pub(super) fn each<'t>(tree: &'t mut Node, key: &str) -> impl Iterator<Item = &'t mut Node> {
     let entries = match get(tree, key).map(|node| &mut node.value) {
         Some(Value::Map(map)) => map.entries.as_mut_slice(),

@@ -1,5 +1,7 @@
-//! What all files of one run share: their texts, what is to be said, the variables each may use, and the limits that hold
-//! for all of them together. Files may name further files, so no single one bounds what is read.
+//! State shared by all files of one load: source texts, findings, variable scopes and size limits.
+//!
+//! The limits apply to all files together, because a file can reference others and a per-file limit would not
+//! bound the total.
 
 use std::collections::BTreeMap;
 use std::path::Path as FilePath;
@@ -11,30 +13,30 @@ use super::source::{FileId, MAX_FILE_BYTES, Sources};
 use super::tree::Node;
 use super::{bounded, parse};
 
-/// Most files that one run reads because other files name them.
+/// Maximum number of files that one load reads through references in other files.
 pub const MAX_FILES: usize = 100;
-/// Most values in all files of one run together, with everything written out that one takes from another.
+/// Maximum number of YAML values in all files together, including values copied from one file to another.
 pub const MAX_VALUES: usize = 400_000;
-/// Most bytes of text in those values.
+/// Maximum total size of the text in those values.
 const MAX_BYTES: usize = 2 * parse::MAX_TEXT_BYTES;
 
-/// Variables by name.
+/// Interpolation variables by name.
 pub type Variables = BTreeMap<String, String>;
 
-/// The variables that what stands in a file may use.
+/// The variables visible to each file.
 pub type Scopes = BTreeMap<FileId, Rc<Variables>>;
 
-/// Whether `include:` may name files outside the project's folder.
+/// Whether `include:` may reference files outside the project directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Outside {
-    /// They are an error.
+    /// Report such files as errors.
     #[default]
     Refuse,
-    /// They are read like others.
+    /// Read such files normally.
     Allow,
 }
 
-/// The state of one run.
+/// State of one load, including the running totals for the size limits.
 pub(super) struct Run<'a> {
     pub(super) sources: &'a mut Sources,
     pub(super) findings: &'a mut Findings,
@@ -60,37 +62,37 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Reads a file that the caller named.
+    /// Reads a Compose file specified by the caller.
     ///
     /// # Errors
-    /// Why it cannot be read, in words that name it.
+    /// If the file cannot be read. The message includes its path.
     pub(super) fn open(&mut self, path: &FilePath) -> Result<FileId, String> {
         let text = bounded::text(path, MAX_FILE_BYTES)?;
         Ok(self.sources.add(path.display().to_string(), text))
     }
 
-    /// Reads an environment file that the caller or a project has.
+    /// Reads an environment file of the caller or of a project.
     ///
     /// # Errors
-    /// As [`Run::open`].
+    /// Same as [`Run::open`].
     pub(super) fn open_variables(&mut self, path: &FilePath) -> Result<FileId, String> {
         let text = bounded::text(path, MAX_FILE_BYTES)?;
         Ok(self.sources.add_variables(path.display().to_string(), text))
     }
 
-    /// Reads a file that another one names; of those there may be a hundred.
+    /// Reads a file that another file references, and counts it towards `MAX_FILES`.
     ///
     /// # Errors
-    /// As [`Run::open`], and when there are too many.
+    /// Same as [`Run::open`], or if the limit is exceeded.
     pub(super) fn open_named(&mut self, path: &FilePath) -> Result<FileId, String> {
         self.one_more_file()?;
         self.open(path)
     }
 
-    /// Counts a file that another one names.
+    /// Counts one referenced file.
     ///
     /// # Errors
-    /// There are more than [`MAX_FILES`].
+    /// If the count exceeds [`MAX_FILES`].
     pub(super) fn one_more_file(&mut self) -> Result<(), String> {
         self.files += 1;
         if self.files > MAX_FILES {
@@ -99,13 +101,13 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// The tree of a Compose file; none when there is nothing to go on with.
+    /// Parses a Compose file. Returns `None` if it is invalid, is not a mapping or exceeds the limits.
     pub(super) fn tree(&mut self, file: FileId) -> Option<Node> {
         let tree = parse::parse(self.sources, file, self.findings)?;
         self.accept(tree)
     }
 
-    /// As [`Run::tree`], for each document of a file.
+    /// Like [`Run::tree`], but returns a tree for each YAML document in the file.
     pub(super) fn trees(&mut self, file: FileId) -> Vec<Node> {
         let documents = parse::documents(self.sources, file, self.findings);
         documents
@@ -123,12 +125,12 @@ impl<'a> Run<'a> {
         self.count(&tree).then_some(tree)
     }
 
-    /// Whether all files together have too many values to go on.
+    /// Returns true if the files together exceed the value or byte limit.
     pub(super) fn is_full(&self) -> bool {
         self.values > MAX_VALUES || self.bytes > MAX_BYTES
     }
 
-    /// Counts the values of a tree; false when all files together have too many.
+    /// Adds a tree to the totals. Returns false if they exceed a limit, and reports that error only once.
     pub(super) fn count(&mut self, tree: &Node) -> bool {
         let was_full = self.is_full();
         self.values += tree.size();

@@ -1,20 +1,21 @@
-//! The short forms of ports, mounts, devices, hosts and security options, taken apart but not judged: merging needs their
-//! keys, reading needs their parts.
+//! Splits the short syntax of ports, mounts, devices, extra hosts and security options into parts.
+//!
+//! The parts are not validated here. Merging uses them as keys, and the reader validates them.
 
-/// `[ip:][published:]target[/protocol]`, each part as written.
+/// The unparsed parts of `[ip:][published:]target[/protocol]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShortPort {
-    /// Address of the node; empty when none was given.
+    /// Node address to bind. Empty if omitted.
     pub host_ip: String,
-    /// Port or range of the node; empty lets the cluster choose.
+    /// Published port or range. If empty, the cluster assigns one.
     pub published: String,
-    /// Port or range of the container.
+    /// Container port or range.
     pub target: String,
-    /// `tcp` when none was given.
+    /// Lowercase protocol name. Defaults to `tcp`.
     pub protocol: String,
 }
 
-/// Takes a short port apart.
+/// Splits a port in the short syntax.
 #[must_use]
 pub fn port(text: &str) -> ShortPort {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
@@ -32,18 +33,18 @@ pub fn port(text: &str) -> ShortPort {
     }
 }
 
-/// `[source:]target[:options]`, each part as written.
+/// The unparsed parts of `[source:]target[:options]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShortMount {
-    /// None asks for an anonymous volume.
+    /// Volume name or host path. `None` means an anonymous volume.
     pub source: Option<String>,
     /// Path in the container.
     pub target: String,
-    /// Options, split at commas.
+    /// The comma-separated options.
     pub options: Vec<String>,
 }
 
-/// Takes a short mount apart; `None` when it has more than three parts.
+/// Splits a mount in the short syntax. Returns `None` if it has more than three parts.
 #[must_use]
 pub fn mount(text: &str) -> Option<ShortMount> {
     let parts: Vec<&str> = text.split(':').collect();
@@ -64,7 +65,8 @@ pub fn mount(text: &str) -> Option<ShortMount> {
     })
 }
 
-/// `name:address`, `name=address`; brackets around an IPv6 address are taken away. `None` without a separator.
+/// Splits `name:address` or `name=address` and strips the brackets from an IPv6 address. Returns `None` if
+/// the separator or a part is missing.
 #[must_use]
 pub fn host(text: &str) -> Option<(&str, &str)> {
     let (name, address) = text.split_once('=').or_else(|| text.split_once(':'))?;
@@ -72,7 +74,8 @@ pub fn host(text: &str) -> Option<(&str, &str)> {
     Some((name.trim(), address)).filter(|(name, address)| !name.is_empty() && !address.is_empty())
 }
 
-/// `host[:container[:permissions]]`; `None` when it has more parts or an empty one.
+/// Splits `host[:container[:permissions]]`. Returns `None` if there are more than three parts or one is
+/// empty.
 #[must_use]
 pub fn device(text: &str) -> Option<(&str, &str, &str)> {
     let parts: Vec<&str> = text.split(':').collect();
@@ -87,14 +90,15 @@ pub fn device(text: &str) -> Option<(&str, &str, &str)> {
     })
 }
 
-/// `name=value` of a security option, or `name:value` as older files have it; the value is empty when there is none.
+/// Splits a security option, either `name=value` or the legacy `name:value`. A missing value is returned as
+/// empty.
 #[must_use]
 pub fn security(text: &str) -> (&str, &str) {
     let parts = text.split_once('=').or_else(|| text.split_once(':'));
     parts.unwrap_or((text, ""))
 }
 
-/// The file that a security option names: `seccomp=./profile.json`.
+/// Returns the profile path in an option such as `seccomp=./profile.json`.
 #[must_use]
 pub fn seccomp_profile(text: &str) -> Option<&str> {
     let (name, value) = security(text);

@@ -1,61 +1,62 @@
-//! The texts that were read, and places in them. It reads nothing itself: who opens a file adds it here, so that every
-//! finding can show its line.
+//! Source texts and spans within them, kept so that each finding can show its source line.
+//!
+//! This module does no I/O. Code that reads a file must register it in `Sources`.
 
 use std::borrow::Cow;
 
-/// Largest file that is read, in bytes.
+/// Maximum size of an input file.
 pub const MAX_FILE_BYTES: usize = 2 * 1024 * 1024;
 
-/// A file that was read, by its number in [`Sources`].
+/// Index of a file in [`Sources`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileId(usize);
 
-/// A stretch of one line of a file.
+/// A range of characters on one line of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
-    /// Which file.
+    /// File that contains the span.
     pub file: FileId,
-    /// Line, from 1.
+    /// Line number, starting at 1.
     pub line: usize,
-    /// Column in characters, from 1.
+    /// Column in characters, starting at 1.
     pub column: usize,
     /// Length in characters, at least 1.
     pub width: usize,
 }
 
-/// One text and the name it is shown by.
+/// The content and display name of a file.
 #[derive(Debug, Clone)]
 pub struct Source {
-    /// As the user gave it, `<stdin>` for standard input.
+    /// The path as the user wrote it, or `<stdin>`.
     pub name: String,
-    /// The whole text.
+    /// Full content of the file.
     pub text: String,
-    /// What of its lines may be shown.
+    /// How lines are redacted in diagnostics.
     pub shows: Shows,
 }
 
-/// What may be shown of a file's lines.
+/// How a file's lines are redacted in diagnostics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shows {
-    /// All of them.
+    /// Show lines in full.
     Lines,
-    /// Names alone: values of an environment file are passwords as often as not.
+    /// Show only variable names, because the values in an environment file are often passwords.
     Names,
 }
 
-/// All texts of one run, in the order they were read.
+/// All files of one load, in the order they were read.
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
     files: Vec<Source>,
 }
 
 impl Sources {
-    /// Keeps a text and gives it a number.
+    /// Registers a file and returns its id.
     pub fn add(&mut self, name: impl Into<String>, text: impl Into<String>) -> FileId {
         self.push(name.into(), text.into(), Shows::Lines)
     }
 
-    /// As [`Sources::add`], for an environment file.
+    /// Like [`Sources::add`], but for an environment file. Its values are redacted in diagnostics.
     pub fn add_variables(&mut self, name: impl Into<String>, text: impl Into<String>) -> FileId {
         self.push(name.into(), text.into(), Shows::Names)
     }
@@ -65,18 +66,18 @@ impl Sources {
         FileId(self.files.len() - 1)
     }
 
-    /// The text with this number.
+    /// Returns the file with the given id.
     #[must_use]
     pub fn get(&self, file: FileId) -> &Source {
         &self.files[file.0]
     }
 
-    /// Names of all files, in the order they were read.
+    /// Returns the file names in the order they were read.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.files.iter().map(|file| file.name.as_str())
     }
 
-    /// The line a place points at, without its line break and without what may not be shown.
+    /// Returns the line that contains a span, without its line break and redacted if necessary.
     #[must_use]
     pub fn line(&self, place: Place) -> Cow<'_, str> {
         let source = self.get(place.file);
@@ -88,14 +89,14 @@ impl Sources {
         }
     }
 
-    /// `file:line:column`, as compilers write it.
+    /// Formats a span as `file:line:column`.
     #[must_use]
     pub fn show(&self, place: Place) -> String {
         format!("{}:{}:{}", self.get(place.file).name, place.line, place.column)
     }
 }
 
-/// `NAME=…`. What does not begin like that may be a further line of a longer value.
+/// Redacts a line to `NAME=…`. Any other line is hidden entirely, because it may continue a multi-line value.
 fn without_value(line: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-' | ' ');
     match line.split_once('=') {

@@ -1,37 +1,39 @@
-//! A YAML file as a tree in which every key and value knows its place. Scalars stay text until something typed reads
-//! them: `0644` is octal for a file mode and four characters for an environment variable.
+//! YAML tree that records the source span of every key and value.
+//!
+//! Scalars stay strings until a typed reader parses them: `0644` is an octal number as a file mode, but a
+//! four-character string as an environment variable.
 
 use std::collections::HashMap;
 
 use super::source::Place;
 
-/// A value and where it stands.
+/// A YAML value with its source span.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Where it begins.
+    /// Start of the value in the source.
     pub place: Place,
-    /// How it meets the same key of an earlier file.
+    /// How the value is merged with the same key of an earlier file.
     pub tag: Tag,
-    /// What it is.
+    /// The scalar, list or mapping.
     pub value: Value,
 }
 
-/// The tags of the Compose Specification that steer merging.
+/// The YAML tags that the Compose Specification defines to control merging.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Tag {
-    /// None: merged by the rule of its key.
+    /// No tag: the key's default merge rule applies.
     #[default]
     None,
-    /// `!reset`: the key is gone afterwards.
+    /// `!reset`: removes the key.
     Reset,
-    /// `!override`: replaces what was there, whatever the rule.
+    /// `!override`: replaces the earlier value, regardless of the merge rule.
     Override,
 }
 
-/// The three shapes of YAML.
+/// The content of a YAML node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// Text that may be read as a number, a truth value or null.
+    /// A string, which may later be parsed as a number, a boolean or null.
     Scalar(Scalar),
     /// `[a, b]`
     List(Vec<Node>),
@@ -39,58 +41,58 @@ pub enum Value {
     Map(Map),
 }
 
-/// Text as written, after the quotes are taken away.
+/// A YAML scalar with its quotes removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scalar {
-    /// The text; after interpolation, with the variables put in.
+    /// The text. Interpolation substitutes variables in place.
     pub text: String,
-    /// Whether it can mean something else than text.
+    /// Determines whether the text can mean null.
     pub style: Style,
-    /// The text before interpolation, when that changed it.
+    /// The original text, if interpolation changed it.
     pub template: Option<String>,
 }
 
-/// How a scalar was written.
+/// Quoting style of a scalar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
-    /// Without quotes: `null` and an empty text mean no value.
+    /// Unquoted. `null` and the empty string mean no value.
     Plain,
-    /// In quotes, as a block, or filled by interpolation: always text.
+    /// Quoted, a block scalar, or the result of interpolation. Never null.
     Text,
 }
 
-/// A mapping in the order it was written.
+/// A YAML mapping that preserves the order of its keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Map {
-    /// Keys are unique.
+    /// Entries in source order. Keys are unique.
     pub entries: Vec<Entry>,
 }
 
-/// One key of a mapping.
+/// A key and its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The key's text.
+    /// Text of the key.
     pub key: String,
-    /// Where the key stands.
+    /// Span of the key.
     pub place: Place,
-    /// What it leads to.
+    /// The value, which has its own span.
     pub value: Node,
 }
 
 impl Map {
-    /// The value of a key.
+    /// Returns the value of `key`.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&Node> {
         self.entry(key).map(|entry| &entry.value)
     }
 
-    /// A key with its place.
+    /// Returns the entry for `key`, which includes the key's span.
     #[must_use]
     pub fn entry(&self, key: &str) -> Option<&Entry> {
         self.entries.iter().find(|entry| entry.key == key)
     }
 
-    /// The value of a key, to be changed.
+    /// Returns a mutable reference to the value of `key`.
     pub fn get_mut(&mut self, key: &str) -> Option<&mut Node> {
         self.entries
             .iter_mut()
@@ -98,12 +100,12 @@ impl Map {
             .map(|entry| &mut entry.value)
     }
 
-    /// Takes a key away.
+    /// Removes `key`, if present.
     pub fn remove(&mut self, key: &str) {
         self.entries.retain(|entry| entry.key != key);
     }
 
-    /// Takes a key out, with what it leads to.
+    /// Removes `key` and returns its entry.
     pub fn take(&mut self, key: &str) -> Option<Entry> {
         let at = self.entries.iter().position(|entry| entry.key == key)?;
         Some(self.entries.remove(at))
@@ -111,7 +113,7 @@ impl Map {
 }
 
 impl Scalar {
-    /// Whether it means no value at all.
+    /// Returns true for an unquoted `null`, `~` or empty value.
     #[must_use]
     pub fn is_null(&self) -> bool {
         self.style == Style::Plain && matches!(self.text.as_str(), "" | "~" | "null" | "Null" | "NULL")
@@ -119,19 +121,19 @@ impl Scalar {
 }
 
 impl Node {
-    /// A text that stands for what was written at a place.
+    /// Creates a string node with the given span.
     #[must_use]
     pub fn text_at(place: Place, text: impl Into<String>) -> Self {
         Self::scalar_at(place, text.into(), Style::Text)
     }
 
-    /// No value, at a place.
+    /// Creates a null node with the given span.
     #[must_use]
     pub fn null_at(place: Place) -> Self {
         Self::scalar_at(place, String::new(), Style::Plain)
     }
 
-    /// A list that stands for what was written at a place.
+    /// Creates a list node with the given span.
     #[must_use]
     pub fn list_at(place: Place, items: Vec<Self>) -> Self {
         Self {
@@ -141,7 +143,7 @@ impl Node {
         }
     }
 
-    /// A mapping that stands for what was written at a place.
+    /// Creates a mapping node with the given span.
     #[must_use]
     pub fn map_at(place: Place, entries: Vec<Entry>) -> Self {
         Self {
@@ -163,7 +165,7 @@ impl Node {
         }
     }
 
-    /// The mapping, if it is one.
+    /// Returns the mapping, if the node is one.
     #[must_use]
     pub fn as_map(&self) -> Option<&Map> {
         match &self.value {
@@ -172,7 +174,7 @@ impl Node {
         }
     }
 
-    /// The list, if it is one.
+    /// Returns the items, if the node is a list.
     #[must_use]
     pub fn as_list(&self) -> Option<&[Self]> {
         match &self.value {
@@ -181,7 +183,7 @@ impl Node {
         }
     }
 
-    /// The scalar, if it is one and not null.
+    /// Returns the scalar, if the node is a non-null scalar.
     #[must_use]
     pub fn as_scalar(&self) -> Option<&Scalar> {
         match &self.value {
@@ -190,7 +192,7 @@ impl Node {
         }
     }
 
-    /// How many values it holds, itself included.
+    /// Returns the number of nodes in this subtree, including the root.
     #[must_use]
     pub fn size(&self) -> usize {
         let below: usize = match &self.value {
@@ -201,7 +203,7 @@ impl Node {
         below + 1
     }
 
-    /// The bytes of all its keys and scalars.
+    /// Returns the total length of all keys and scalars in this subtree.
     #[must_use]
     pub fn text_bytes(&self) -> usize {
         match &self.value {
@@ -215,7 +217,7 @@ impl Node {
         }
     }
 
-    /// Whether both mean the same, wherever they stand and in whatever order their keys are.
+    /// Compares two nodes by content, ignoring spans, tags and key order.
     #[must_use]
     pub fn says_the_same(&self, other: &Self) -> bool {
         match (&self.value, &other.value) {
@@ -240,13 +242,13 @@ impl Node {
         }
     }
 
-    /// Whether it is null.
+    /// Returns true if the node is a null scalar.
     #[must_use]
     pub fn is_null(&self) -> bool {
         matches!(&self.value, Value::Scalar(scalar) if scalar.is_null())
     }
 
-    /// The shape in a user's words.
+    /// Describes the node's type for error messages.
     #[must_use]
     pub fn shape(&self) -> &'static str {
         match &self.value {

@@ -1,21 +1,21 @@
-//! Where services use variables that are not set and have no default.
+//! Finds uses of variables that are unset and have no default.
 
 use super::interpolate::expand;
 use super::read::Reader;
 use super::tree::{Node, Value};
 
-/// One such use.
+/// A use of an unset variable in a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnsetUse {
-    /// The service's name in the file.
+    /// Service name as written in the file.
     pub service: String,
-    /// The key below the service, such as `command`, `deploy.labels` or `environment.PASSWORD`.
+    /// Key path within the service, such as `command`, `deploy.labels` or `environment.PASSWORD`.
     pub key: String,
-    /// The variable.
+    /// Name of the unset variable.
     pub variable: String,
 }
 
-/// All uses in a merged tree.
+/// Returns the first unset variable under each service key of the merged tree.
 pub(super) fn find(tree: &Node, reader: &Reader<'_>) -> Vec<UnsetUse> {
     let mut uses = Vec::new();
     let services = tree.as_map().and_then(|root| root.get("services"));
@@ -49,7 +49,7 @@ pub(super) fn find(tree: &Node, reader: &Reader<'_>) -> Vec<UnsetUse> {
     uses
 }
 
-/// The configs whose `content` uses an unset variable, as pairs of config key and variable.
+/// Returns `(config key, variable)` for each config that uses an unset variable in its `content`.
 pub(super) fn find_in_configs(tree: &Node, reader: &Reader<'_>) -> Vec<(String, String)> {
     let configs = tree.as_map().and_then(|root| root.get("configs"));
     let unset = |(key, body): (&str, &Node)| {

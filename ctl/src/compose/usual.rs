@@ -1,11 +1,12 @@
-//! Which files are meant when the caller names none: those of `COMPOSE_FILE`, else the first of the usual names.
+//! Chooses the Compose files when none is specified: those listed in `COMPOSE_FILE`, or else the first
+//! default file name that exists.
 
 use std::path::{Path as FilePath, PathBuf};
 
 use super::finding::{Finding, Findings};
 use super::run::Variables;
 
-/// Looked for in this order.
+/// Default file names, in order of preference.
 pub(super) const NAMES: [&str; 6] = [
     "compose.yaml",
     "compose.yml",
@@ -14,17 +15,17 @@ pub(super) const NAMES: [&str; 6] = [
     "docker-stack.yaml",
     "docker-stack.yml",
 ];
-/// What `docker compose` merges over the usual file without being asked.
+/// Override files that `docker compose` merges automatically. Shoal only warns that they are unused.
 const OVERRIDES: [&str; 4] = [
     "compose.override.yaml",
     "compose.override.yml",
     "docker-compose.override.yaml",
     "docker-compose.override.yml",
 ];
-/// Between two files of `COMPOSE_FILE`, unless `COMPOSE_PATH_SEPARATOR` names another sign.
+/// Separator in `COMPOSE_FILE`, unless `COMPOSE_PATH_SEPARATOR` is set.
 const SEPARATOR: &str = if cfg!(windows) { ";" } else { ":" };
 
-/// The files of a folder that are meant, with a warning about one that may have been.
+/// Returns the default files for `folder`, and warns about override files that are not used.
 pub(super) fn files(folder: &FilePath, variables: &Variables, findings: &mut Findings) -> Vec<PathBuf> {
     let variable = |name: &str| variables.get(name).filter(|value| !value.is_empty());
     if let Some(list) = variable("COMPOSE_FILE") {

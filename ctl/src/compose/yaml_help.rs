@@ -1,12 +1,12 @@
-//! Plain words for the ways a YAML file breaks before it is a tree: binary, tabs, a forgotten blank. Guesses only what
-//! the text shows.
+//! Readable errors for common YAML mistakes: binary content, tab indentation and a missing space after a
+//! colon. A hint is given only when the source text supports it.
 
 use std::collections::BTreeMap;
 
 use super::finding::Finding;
 use super::source::{FileId, MAX_FILE_BYTES, Place};
 
-/// Why a text is not worth parsing: empty, too large, or not text.
+/// Returns an error if the input is empty, too large or not text. Call this before parsing.
 #[must_use]
 pub fn unreadable(text: &str, file: FileId) -> Option<Finding> {
     let start = Place {
@@ -44,7 +44,7 @@ pub fn unreadable(text: &str, file: FileId) -> Option<Finding> {
     None
 }
 
-/// What to say of a file without content; comments are none.
+/// Returns the error for a file that is empty or contains only comments.
 #[must_use]
 pub fn empty(file: FileId) -> Finding {
     let start = Place {
@@ -56,7 +56,8 @@ pub fn empty(file: FileId) -> Finding {
     Finding::error("", "the file is empty; expected a mapping with services:").at(start)
 }
 
-/// The first line that is indented with a tab, unless it lies in brackets, a block or a quoted text.
+/// Returns an error for the first line indented with a tab. Lines inside brackets, block scalars and quoted
+/// strings are exempt.
 #[must_use]
 pub fn tab_indentation(
     text: &str,
@@ -86,7 +87,7 @@ pub fn tab_indentation(
     None
 }
 
-/// Adds what probably happened to a parser's message.
+/// Adds the likely cause to a parser error.
 #[must_use]
 pub fn explain(mut finding: Finding, text: &str) -> Finding {
     let Some(place) = finding.place else {
@@ -99,7 +100,7 @@ pub fn explain(mut finding: Finding, text: &str) -> Finding {
         finding.message = "a ${…} inside [ ] or { } needs quotes around the whole value".to_owned();
         return finding;
     }
-    // The parser notices a broken line only when it meets the next token, often a line later.
+    // The parser detects a broken line only at the next token, which is often on the following line.
     let from = place.line.saturating_sub(2);
     for (number, line) in text.lines().enumerate().skip(from).take(2) {
         let Some(key) = glued_key(line) else { continue };
@@ -113,7 +114,7 @@ pub fn explain(mut finding: Finding, text: &str) -> Finding {
     finding
 }
 
-/// `image:nginx`: a key with its value glued to the colon.
+/// Returns the key and its colon if the line lacks a space after the colon, as in `image:nginx`.
 fn glued_key(line: &str) -> Option<&str> {
     let content = line.trim().trim_start_matches("- ");
     let colon = content.find(':')?;

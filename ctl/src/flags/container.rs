@@ -1,4 +1,4 @@
-//! Flags that say what runs in the container and with which rights.
+//! Flags for the container's process, environment and privileges.
 
 use anyhow::{Context as _, anyhow, bail};
 use shoal_proto::container::{ContainerSpec, Ulimit};
@@ -336,7 +336,8 @@ fn env_file(spec: &mut ServiceSpec, path: &str) -> anyhow::Result<()> {
     set_env_from(&mut container(spec).env, path)
 }
 
-/// Puts `NAME=value` in the place of what had that name; a name alone takes the caller's value, or goes where there is none.
+/// Sets `NAME=value` in `list`, replacing any existing entry. A bare `NAME` takes its value from the CLI's
+/// environment, or removes the entry if the variable is unset there.
 pub(crate) fn set_env(list: &mut Vec<String>, entry: &str) -> anyhow::Result<()> {
     let key = key_of(entry).to_owned();
     if key.is_empty() {
@@ -356,7 +357,7 @@ pub(crate) fn set_env(list: &mut Vec<String>, entry: &str) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Each line of a file, as [`set_env`]; empty ones and comments are left out.
+/// Applies [`set_env`] to each line of a file, skipping blank lines and comments.
 pub(crate) fn set_env_from(list: &mut Vec<String>, path: &str) -> anyhow::Result<()> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
     for line in text
@@ -402,7 +403,7 @@ fn ulimit_add(spec: &mut ServiceSpec, entry: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Splits as a POSIX shell does: blanks, quotes, backslashes; no expansion.
+/// Splits a command line at whitespace, honouring shell quotes and backslashes. Performs no expansion.
 pub(super) fn shell_words(text: &str) -> anyhow::Result<Vec<String>> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;

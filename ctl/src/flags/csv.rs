@@ -1,14 +1,15 @@
-//! The `key=value,key=value` form of `--mount`, `--publish`, `--secret`, `--config` and `--network`.
+//! Parser for the `key=value,key=value` syntax of `--mount`, `--publish`, `--secret`, `--config` and
+//! `--network`.
 
 use anyhow::{anyhow, bail};
 
-/// Fields of one value, in the order given, taken out one by one so that what is left over can be refused.
+/// The fields of one flag value, in order. Callers take the fields they know, and `finish` rejects the rest.
 pub(crate) struct Fields {
     left: Vec<(String, String)>,
 }
 
 impl Fields {
-    /// Splits at commas. A field without `=` gets an empty value; quotes protect commas as in CSV.
+    /// Splits `text` at commas outside double quotes. A field without `=` has an empty value.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let mut left = Vec::new();
         for field in split(text)? {
@@ -21,7 +22,7 @@ impl Fields {
         Ok(Self { left })
     }
 
-    /// Takes the one field with any of these names.
+    /// Removes and returns the field that matches one of `names`. Fails if more than one matches.
     pub(crate) fn take(&mut self, names: &[&str]) -> anyhow::Result<Option<String>> {
         let mut found = self.take_all(names);
         match found.len() {
@@ -31,7 +32,7 @@ impl Fields {
         }
     }
 
-    /// Takes all fields with any of these names.
+    /// Removes and returns all fields that match one of `names`.
     pub(crate) fn take_all(&mut self, names: &[&str]) -> Vec<String> {
         let mut found = Vec::new();
         self.left.retain(|(key, value)| {
@@ -44,7 +45,7 @@ impl Fields {
         found
     }
 
-    /// Takes a field that is true when it stands alone.
+    /// Removes and parses a boolean field. A bare key means true, and a missing one false.
     pub(crate) fn take_flag(&mut self, names: &[&str]) -> anyhow::Result<bool> {
         match self.take(names)?.as_deref() {
             None | Some("false" | "0") => Ok(false),
@@ -53,7 +54,7 @@ impl Fields {
         }
     }
 
-    /// Refuses what nobody took.
+    /// Fails if any field was not taken. `known` lists the valid keys for the error message.
     pub(crate) fn finish(self, known: &str) -> anyhow::Result<()> {
         match self.left.first() {
             None => Ok(()),

@@ -1,4 +1,4 @@
-//! Flags that say what the container sees as files: mounts, secrets, configs.
+//! Flags for mounts, secrets and configs.
 
 use anyhow::{Context as _, anyhow, bail};
 use shoal_proto::container::{ConfigUse, FileTarget, Mount, MountKind, Recursion, SecretUse};
@@ -10,7 +10,7 @@ use super::csv::Fields;
 use super::{Flag, pair, remove_from};
 use crate::values;
 
-/// Mode of a secret or config file where none is asked for.
+/// Default mode of secret and config files.
 const FILE_MODE: u32 = 0o444;
 
 const MOUNT: &str = "type=volume,source=data,target=/data";
@@ -173,7 +173,7 @@ fn mode(text: &str) -> anyhow::Result<u32> {
     }
 }
 
-/// `name`, or `source=,target=,uid=,gid=,mode=`.
+/// Parses a secret or config reference: either a bare name or `source=,target=,uid=,gid=,mode=`.
 fn file_use(text: &str, default_path: impl Fn(&str) -> String) -> anyhow::Result<(String, FileTarget)> {
     if !text.contains('=') {
         let file = FileTarget {

@@ -1,4 +1,5 @@
-//! The table against itself: every flag changes a spec with its own example, or refuses with a reason.
+//! Tests of the flag table. Given its own example value, each flag must either change the spec or be rejected
+//! with a reason.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -25,7 +26,7 @@ fn given(on: On, words: &[&str]) -> anyhow::Result<ServiceSpec> {
     Ok(spec)
 }
 
-/// What must stand before a flag for its example to mean something.
+/// Returns the other arguments that a flag's example requires.
 fn before(name: &str) -> Vec<&'static str> {
     match name {
         "log-opt" => vec!["--log-driver", "json-file"],
@@ -186,7 +187,7 @@ fn a_port_may_be_published_on_an_address_and_prefer_what_is_near() {
     ];
     let ports = given(On::Create, &short).unwrap().settings.ingress_ports;
     assert_eq!(ports[0].host_ip, Some([127, 0, 0, 1].into()));
-    // All addresses of a kind are not all of both.
+    // An explicit `0.0.0.0` or `::` binds one address family, whereas no address binds both.
     assert_eq!(ports[1].host_ip, Some(Ipv4Addr::UNSPECIFIED.into()));
     assert_eq!(ports[1].protocol, Protocol::Udp);
     assert_eq!(ports[2].host_ip, Some(Ipv6Addr::UNSPECIFIED.into()));

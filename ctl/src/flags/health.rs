@@ -1,4 +1,4 @@
-//! Flags of the health check and of the log driver.
+//! Flags for the health check and the log driver.
 
 use anyhow::{Context as _, bail};
 use shoal_proto::container::{HealthCheck, LogDriver};

@@ -1,7 +1,11 @@
-//! Every flag of `service create` and `service update`, as one table: what it is called, what it does to a spec.
+//! The flags of `service create` and `service update`, defined as one table.
 //!
-//! The table is the source of the parser, of the help and of the tests. A flag that Shoal cannot honour yet stands in it
-//! as refused, with the reason: it is never taken and ignored.
+//! Each entry has a name, an example, help text and a function that edits a `ServiceSpec`. The clap parser,
+//! the help output and the tests are all derived from the table. Flags are applied in table order, not in
+//! command-line order.
+//!
+//! Docker flags that Shoal does not support are listed too, and fail with a reason. No flag is accepted and
+//! then ignored.
 
 mod container;
 mod csv;
@@ -21,28 +25,28 @@ use shoal_proto::service::ServiceSpec;
 
 use crate::exit::{Ends, Exit};
 
-/// The command a flag belongs to.
+/// The commands that accept a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum On {
     /// `service create`.
     Create,
     /// `service update`.
     Update,
-    /// Both, under the same name.
+    /// Both commands, under the same flag name.
     Both,
 }
 
-/// What a flag does.
+/// The action that a flag performs on a spec.
 pub(crate) enum Effect {
-    /// Changes the spec; called once per value, in the order given.
+    /// Edits the spec. Called once per value, in command-line order.
     Set(fn(&mut ServiceSpec, &str) -> anyhow::Result<()>),
-    /// A switch, which takes no value or `=true`/`=false`.
+    /// A boolean flag, given bare or with `=true` or `=false`.
     Switch(fn(&mut ServiceSpec, Switch)),
-    /// Not honoured yet: why, and what to do instead.
+    /// An unsupported flag. The message gives the reason and an alternative.
     Refused(&'static str),
 }
 
-/// A switch that was given.
+/// The value of a boolean flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Switch {
     /// `--flag` or `--flag=true`.
@@ -51,19 +55,17 @@ pub(crate) enum Switch {
     Off,
 }
 
-/// One row of the table.
+/// An entry of the flag table.
 pub(crate) struct Flag {
-    /// Without the dashes.
+    /// Long name, without the leading dashes.
     pub(crate) name: &'static str,
-    /// One letter, where Docker has one.
+    /// Short name, if Docker has one.
     pub(crate) short: Option<char>,
-    /// Where it is taken.
     pub(crate) on: On,
-    /// A value that can be given: shown in the help and used by the tests.
+    /// A valid value, shown in the help and used by the tests.
     pub(crate) example: &'static str,
-    /// One line.
+    /// One line of help text.
     pub(crate) help: &'static str,
-    /// What it does.
     pub(crate) effect: Effect,
 }
 
@@ -91,7 +93,7 @@ impl Flag {
     }
 }
 
-/// All rows, in the order in which they are applied: removals come before additions of the same kind.
+/// Returns all flags in the order they are applied. Removals come before additions of the same kind.
 pub(crate) fn table() -> impl Iterator<Item = &'static Flag> {
     [
         container::ROWS,
@@ -108,7 +110,7 @@ pub(crate) fn table() -> impl Iterator<Item = &'static Flag> {
     .flatten()
 }
 
-/// Names of all flags that are honoured, and the command each belongs to; for tests of the whole line.
+/// Returns the name and scope of each supported flag, for end-to-end tests.
 pub fn honoured() -> impl Iterator<Item = (&'static str, On)> {
     table()
         .filter(|f| !matches!(f.effect, Effect::Refused(_)))
@@ -119,7 +121,7 @@ fn taken(flag: &Flag, on: On) -> bool {
     flag.on == on || flag.on == On::Both
 }
 
-/// Adds the flags of one command to its parser.
+/// Adds the flags for `service create` or `service update` to a clap command.
 #[must_use]
 pub fn add_to(mut command: Command, on: On) -> Command {
     for flag in table().filter(|f| taken(f, on)) {
@@ -148,10 +150,10 @@ pub fn add_to(mut command: Command, on: On) -> Command {
     command
 }
 
-/// Applies what was given to a spec, in the order of the table.
+/// Applies the parsed flags to `spec`, in table order.
 ///
 /// # Errors
-/// For a value that cannot be read and for a flag that is refused; both name the flag.
+/// If a value is invalid or a flag is unsupported. The error names the flag.
 pub fn apply(spec: &mut ServiceSpec, given: &ArgMatches, on: On) -> anyhow::Result<()> {
     for flag in table().filter(|f| taken(f, on)) {
         let Some(values) = given.get_many::<String>(flag.name) else {
@@ -164,13 +166,13 @@ pub fn apply(spec: &mut ServiceSpec, given: &ArgMatches, on: On) -> anyhow::Resu
     Ok(())
 }
 
-/// Whether any flag that changes the spec was given.
+/// Returns true if any flag that edits the spec is present.
 #[must_use]
 pub fn any_given(given: &ArgMatches, on: On) -> bool {
     table().any(|f| taken(f, on) && given.contains_id(f.name))
 }
 
-/// Whether one of these flags was given.
+/// Returns true if any of the named flags is present.
 #[must_use]
 pub fn any_of(given: &ArgMatches, names: &[&str]) -> bool {
     names.iter().any(|name| given.contains_id(name))
@@ -194,7 +196,7 @@ fn apply_one(spec: &mut ServiceSpec, flag: &Flag, value: &str) -> anyhow::Result
     }
 }
 
-/// Splits `KEY=VALUE`; the value may be empty, the key may not.
+/// Splits `KEY=VALUE`. The value may be empty, but the key may not.
 pub(crate) fn pair(text: &str) -> anyhow::Result<(String, String)> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     if key.is_empty() {
@@ -206,7 +208,7 @@ pub(crate) fn pair(text: &str) -> anyhow::Result<(String, String)> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Removes what `matches` says from a list; not being there is an error that names it.
+/// Removes all matching items from `list`. If there are none, returns an error that names `what`.
 pub(crate) fn remove_from<T>(
     list: &mut Vec<T>,
     what: &str,

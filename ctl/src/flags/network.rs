@@ -1,4 +1,4 @@
-//! Flags that say how a service is reached and what its tasks can reach.
+//! Flags for networks, published ports, extra hosts and DNS.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -229,7 +229,7 @@ fn network_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A host line as the Engine's hosts file takes it: the address first.
+/// Converts `NAME:IP` to the hosts file format, `IP NAME`.
 fn host_line(text: &str) -> anyhow::Result<String> {
     let (name, address) = text
         .split_once(':')
@@ -254,7 +254,7 @@ fn protocol(text: &str) -> anyhow::Result<Protocol> {
     })
 }
 
-/// A port or a range, as its first and last.
+/// Parses a port or a range into its first and last port.
 fn ports(text: &str) -> anyhow::Result<(u16, u16)> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let number = |n: &str| {
@@ -308,7 +308,7 @@ fn publish_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     publish(spec, (&short.published, &short.target), &how)
 }
 
-/// How ports are published, whichever they are.
+/// Settings shared by all ports of one `--publish` value.
 struct How<'a> {
     protocol: Protocol,
     mode: &'a str,
@@ -316,7 +316,8 @@ struct How<'a> {
     prefer: Option<Prefer>,
 }
 
-/// An address of the node to publish on, `0.0.0.0` and `::` for all of their kind; none means all of both.
+/// Parses the node address to publish on. `0.0.0.0` and `::` bind all addresses of one family. An empty
+/// string returns `None`, which binds both families.
 fn address(text: &str) -> anyhow::Result<Option<IpAddr>> {
     if text.is_empty() {
         return Ok(None);

@@ -1,4 +1,4 @@
-//! Flags that say where tasks may run and what they need.
+//! Flags for task placement, resource limits and reservations.
 
 use anyhow::{Context as _, anyhow, bail};
 use shoal_proto::service::{Mode, ServiceSpec};
@@ -146,7 +146,8 @@ fn squeeze(text: &str) -> String {
     text.chars().filter(|c| !c.is_whitespace()).collect()
 }
 
-/// The manager knows the keys; here only the form is looked at, so that a typing error costs no round trip.
+/// Adds a constraint. Only the syntax is checked here, to catch typos without a round trip; the manager
+/// validates the key.
 fn constraint_add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     if !text.contains("==") && !text.contains("!=") {
         bail!("write KEY==VALUE or KEY!=VALUE, such as node.role==worker");

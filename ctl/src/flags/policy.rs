@@ -1,4 +1,5 @@
-//! Flags of the settings: replicas, labels, restart, update and rollback rules.
+//! Flags for service settings: mode, replicas, labels, dependencies, and the restart, update and rollback
+//! policies.
 
 use anyhow::{Context as _, anyhow, bail};
 use shoal_proto::dependency::{Condition, Dependency};

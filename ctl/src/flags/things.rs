@@ -1,4 +1,4 @@
-//! Flags about countable things of the node that each task needs for itself, such as GPUs.
+//! Flags for generic resources, such as GPUs, that each task uses exclusively.
 
 use anyhow::{anyhow, bail};
 use shoal_proto::generic::{self, Quantity, Wish};
@@ -37,7 +37,7 @@ fn add(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let (kind, quantity) = generic::wish(text)?;
     let wishes = &mut spec.template.generic;
     match wishes.get_mut(&kind) {
-        // What is said of the driver stays when only the number changes.
+        // Keep the existing driver settings and change only the quantity.
         Some(wish) => wish.quantity = quantity,
         None => drop(wishes.insert(kind, Wish::of(quantity))),
     }
@@ -53,7 +53,8 @@ fn remove(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
         .ok_or_else(|| anyhow!("the service asks for no {kind}"))
 }
 
-/// As `docker run --gpus` takes it: `all`, `2`, `device=GPU-1`, `"device=0,1"`, `driver=nvidia,count=2,capabilities=utility`.
+/// Applies `--gpus` in the syntax of `docker run`: `all`, `2`, `device=GPU-1`, `"device=0,1"` or
+/// `driver=nvidia,count=2,capabilities=utility`.
 fn gpus(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     let text = text.trim();
     if text == "0" {
@@ -63,7 +64,7 @@ fn gpus(spec: &mut ServiceSpec, text: &str) -> anyhow::Result<()> {
     if !text.contains('=') {
         return add(spec, &format!("{GPU}={text}"));
     }
-    // Docker wants quotes around the whole field for a list of devices.
+    // Docker requires quotes around a field that lists several devices. Here they are optional.
     let list = text.trim_matches('"').strip_prefix("device=");
     if let Some(names) = list.filter(|names| !names.contains('=')) {
         let names = names.split(',').map(|name| name.trim().to_owned());

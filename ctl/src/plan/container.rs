@@ -1,5 +1,5 @@
-//! The fields of a container, in the words of a Compose file. Of secrets and configs it knows numbers of versions, never
-//! bytes. Pure.
+//! Flattens a container spec into plan fields named after Compose keys. Secrets and configs appear by version
+//! number, never by content.
 
 use std::fmt::Write as _;
 
@@ -35,7 +35,7 @@ pub(super) fn add(fields: &mut Fields, container: &ContainerSpec, names: &SpecNa
         PullPolicy::Always => fields.one("pull_policy", "always"),
         PullPolicy::Never => fields.one("pull_policy", "never"),
     }
-    // A field that nobody has told yet does not compile.
+    // Destructure exhaustively, so that a new field fails to compile until it is handled above.
     let ContainerSpec {
         image: _,
         image_digest: _,
@@ -74,7 +74,7 @@ pub(super) fn add(fields: &mut Fields, container: &ContainerSpec, names: &SpecNa
     } = container;
 }
 
-/// What runs, and how it is spoken to.
+/// Adds the image, command, environment and other process settings.
 fn process(fields: &mut Fields, container: &ContainerSpec) {
     let image = &container.image;
     let digest = container.image_digest.as_ref();
@@ -102,7 +102,7 @@ fn process(fields: &mut Fields, container: &ContainerSpec) {
     }
 }
 
-/// Commands at a turn of its life, each as one line.
+/// Adds one field for each lifecycle hook, such as `post_start.1`.
 fn hooks(fields: &mut Fields, turn: &str, hooks: &[Hook]) {
     for (at, hook) in hooks.iter().enumerate() {
         let Hook {
@@ -126,7 +126,7 @@ fn hooks(fields: &mut Fields, turn: &str, hooks: &[Hook]) {
     }
 }
 
-/// What it may do.
+/// Adds capabilities, security options and kernel limits.
 fn rights(fields: &mut Fields, container: &ContainerSpec) {
     fields.list("cap_add", &container.cap_add);
     fields.list("cap_drop", &container.cap_drop);
@@ -140,7 +140,7 @@ fn rights(fields: &mut Fields, container: &ContainerSpec) {
     fields.some("oom_score_adj", container.oom_score_adj);
 }
 
-/// What it finds.
+/// Adds extra hosts, DNS settings, devices and the shared memory size.
 fn surroundings(fields: &mut Fields, container: &ContainerSpec) {
     fields.list("extra_hosts", &container.hosts);
     fields.list("dns", &container.dns.nameservers);
@@ -176,7 +176,7 @@ fn healthcheck(fields: &mut Fields, check: &HealthCheck) {
     fields.number("healthcheck.retries", u64::from(*retries));
 }
 
-/// A secret or config: which version, and where a task sees it.
+/// Adds a secret or config with its version, target path, mode and owner.
 fn content(
     fields: &mut Fields,
     (kind, name): (&str, &str),
@@ -273,7 +273,7 @@ fn words(words: impl AsRef<[String]>) -> String {
     serde_json::to_string(words.as_ref()).expect("texts always print")
 }
 
-/// A size in the largest unit that says it whole.
+/// Formats a size in the largest unit that divides it exactly.
 pub(super) fn size(bytes: u64) -> String {
     for (unit, power) in [("g", 30), ("m", 20), ("k", 10)] {
         if bytes != 0 && bytes.is_multiple_of(1 << power) {

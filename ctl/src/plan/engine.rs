@@ -1,4 +1,4 @@
-//! The fields that are for the Engine alone, in the words of a Compose file. Pure.
+//! Flattens the options that are passed through to the Engine into plan fields named after Compose keys.
 
 use shoal_proto::engine::{BlockIo, DeviceRate, EngineOptions};
 
@@ -6,7 +6,7 @@ use super::container::size;
 use super::fields::Fields;
 
 pub(super) fn add(fields: &mut Fields, options: &EngineOptions) {
-    // A field that nobody tells does not compile.
+    // Destructure exhaustively, so that a new field fails to compile until it is handled.
     let EngineOptions {
         ipc,
         pid,

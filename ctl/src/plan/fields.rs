@@ -1,5 +1,6 @@
-//! Everything that can be said of a service, as fields in the words of a Compose file. Nothing is left out: each struct is
-//! taken apart whole, so that a new field does not compile before it has a word. Pure.
+//! Flattens a service spec into comparable fields named after Compose keys.
+//!
+//! Structs are destructured exhaustively, so a new spec field fails to compile until it is handled here.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -16,21 +17,21 @@ use super::container;
 use crate::client::SpecNames;
 use crate::values::show_duration;
 
-/// What a change of a field does to the tasks.
+/// The effect that changing a field has on the service's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
-    /// Nothing.
+    /// Tasks keep running.
     InPlace,
-    /// Those are replaced that do not fit any more where they are.
+    /// Only tasks that violate the new placement rules are replaced.
     Misfits,
-    /// They are replaced.
+    /// All tasks are replaced.
     Rolls,
 }
 
-/// A field's name, and which entry of it where it is a list.
+/// A field name and, for list fields, the identity of the entry.
 pub(super) type Key = (String, String);
 
-/// Fields by name. What is not set, or is nothing, is not among them.
+/// The flattened fields of a spec. Unset and empty fields are omitted.
 #[derive(Debug, Default)]
 pub(super) struct Fields {
     effect: Option<Effect>,
@@ -39,7 +40,7 @@ pub(super) struct Fields {
 
 impl Fields {
     pub(super) fn of(spec: &ServiceSpec, names: &SpecNames) -> Self {
-        // A service never changes its name.
+        // The name is skipped because a service cannot be renamed.
         let ServiceSpec {
             name: _,
             settings,
@@ -51,36 +52,36 @@ impl Fields {
         fields
     }
 
-    /// A field with one value.
+    /// Adds a single-valued field.
     pub(super) fn one(&mut self, field: &str, value: impl Display) {
         self.entry(field, "", value);
     }
 
-    /// A field that may not be set.
+    /// Adds a field if it is set.
     pub(super) fn some(&mut self, field: &str, value: Option<impl Display>) {
         if let Some(value) = value {
             self.one(field, value);
         }
     }
 
-    /// A field that is on or not there.
+    /// Adds a boolean field if it is true.
     pub(super) fn flag(&mut self, field: &str, is_on: bool) {
         self.some(field, is_on.then_some("true"));
     }
 
-    /// A number of which zero says nothing.
+    /// Adds a numeric field unless it is zero, which means unset.
     pub(super) fn number(&mut self, field: &str, number: u64) {
         self.some(field, (number != 0).then_some(number));
     }
 
-    /// An entry of a list, with what may differ of it.
+    /// Adds a list entry. `entry` identifies it across specs, and `value` is compared.
     pub(super) fn entry(&mut self, field: &str, entry: &str, value: impl Display) {
         let effect = self.effect.unwrap_or(Effect::InPlace);
         let key = (field.to_owned(), entry.to_owned());
         self.found.insert(key, (value.to_string(), effect));
     }
 
-    /// A list whose entries say all.
+    /// Adds a list of entries that are identified by their full text.
     pub(super) fn list<T: Display>(&mut self, field: &str, entries: impl IntoIterator<Item = T>) {
         for entry in entries {
             let text = entry.to_string();
@@ -88,7 +89,7 @@ impl Fields {
         }
     }
 
-    /// A mapping of texts: each key is a field.
+    /// Adds one field for each key of a map.
     pub(super) fn map(&mut self, field: &str, map: &BTreeMap<String, String>) {
         for (key, value) in map {
             self.one(&format!("{field}.{key}"), value);

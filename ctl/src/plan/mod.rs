@@ -1,5 +1,11 @@
-//! What a deployment would do, or what lies between two revisions of a stack: each thing, and each field of a service that
-//! differs, with what that does to its tasks. Pure: looks at what the cluster said, and at nothing else.
+//! Computes a plan: the changes that a deployment would make, or the differences between two revisions of a
+//! stack.
+//!
+//! A plan has one `Change` per service, network, secret or config. To compare two service specs, both are
+//! flattened into maps from Compose key to formatted value, and the maps are diffed. Each differing field
+//! records whether it replaces tasks.
+//!
+//! This module does no I/O. It works on the managers' responses, and `render::plan` prints the result.
 
 mod container;
 mod engine;
@@ -15,53 +21,53 @@ use crate::client::{SpecNames, StackChange, StackDeployed, StackRevisionDetail};
 use crate::render::inspect;
 use crate::render::table::since;
 
-/// What happens to one thing.
+/// The change to one object of a stack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// service, network, secret, config.
+    /// `service`, `network`, `secret` or `config`.
     pub kind: String,
-    /// Its full name.
+    /// Full name of the object.
     pub name: String,
-    /// What happens to it.
+    /// Overall outcome for the object.
     pub what: What,
-    /// What differs.
+    /// The fields that differ.
     pub fields: Vec<FieldChange>,
-    /// What else is worth knowing about it.
+    /// Remarks for the operator, such as reverted drift or predicted placement.
     pub notes: Vec<String>,
 }
 
-/// What happens to a thing as a whole.
+/// The overall outcome for an object in a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum What {
-    /// It is made.
+    /// The object is created.
     Created,
-    /// It changes, and no task is touched.
+    /// The object changes without affecting any task.
     InPlace,
-    /// Its tasks are replaced.
+    /// The service's tasks are replaced by a rolling update.
     Rolled,
-    /// It has a new version.
+    /// The secret or config gets a new version.
     NewVersion,
-    /// It goes.
+    /// The object is removed.
     Removed,
-    /// Nothing.
+    /// The object stays as it is.
     Unchanged,
 }
 
-/// What differs in one field.
+/// The difference in one field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldChange {
-    /// In the words of a Compose file: `deploy.replicas`.
+    /// Compose key path, such as `deploy.replicas`.
     pub field: String,
-    /// None: it was not set.
+    /// Old value. `None` if the field was unset.
     pub before: Option<String>,
-    /// None: it is not set any more.
+    /// New value. `None` if the field becomes unset.
     pub after: Option<String>,
-    /// What that does to the tasks.
+    /// Effect on the service's tasks.
     pub effect: Effect,
 }
 
 impl What {
-    /// In a word.
+    /// Returns the label used in plan output.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -75,10 +81,10 @@ impl What {
     }
 }
 
-/// What the cluster calls a secret or config that gets other labels and no new version.
+/// The managers' change type for a secret or config that gets new labels but no new version.
 const RELABELLED: &str = "relabelled";
 
-/// What the cluster would do, as it told.
+/// Builds a plan from the managers' response to a deployment or dry run.
 #[must_use]
 pub fn of(deployed: &StackDeployed) -> Vec<Change> {
     let change = |change: &StackChange| {
@@ -159,7 +165,7 @@ fn notes(change: &StackChange) -> Vec<String> {
     notes
 }
 
-/// What leads from one revision of a stack to another.
+/// Builds the plan that turns one stack revision into another.
 #[must_use]
 pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -> Vec<Change> {
     let by_name = |detail: &StackRevisionDetail| -> BTreeMap<String, ServiceSpec> {
@@ -204,7 +210,8 @@ pub fn between_revisions(from: &StackRevisionDetail, to: &StackRevisionDetail) -
     names.into_iter().map(change).collect()
 }
 
-/// The fields of a service that differ, by name. One that is made has all that is not the default, one that goes none.
+/// Returns the differing fields, sorted by name. For a new service, these are its non-default fields. For a
+/// removed service, there are none.
 fn between(
     (before, after): (Option<&ServiceSpec>, Option<&ServiceSpec>),
     (names_before, names_after): (&SpecNames, &SpecNames),
@@ -223,7 +230,7 @@ fn between(
     let mut found = Vec::new();
     for key in keys {
         let (was, is) = (old.get(key), new.get(key));
-        // What one that is made leaves at its default, or does not have at all, is not told.
+        // Skip equal fields, and default values that a new service does not have.
         if was == is || (before.is_none() && is.is_none()) {
             continue;
         }
@@ -242,7 +249,8 @@ fn between(
     found
 }
 
-/// Tasks are replaced although no entry differs: the order of some list does.
+/// Returns a synthetic `order` change if the task templates differ but no field explains why, for example
+/// after a list was reordered.
 fn reordered(before: &ServiceSpec, after: &ServiceSpec, found: &[FieldChange]) -> Option<FieldChange> {
     let rolls = found.iter().any(|field| field.effect != Effect::InPlace);
     (before.template != after.template && !rolls).then(|| FieldChange {

@@ -1,4 +1,4 @@
-//! Findings as text with the line they are about, and as JSON for machines.
+//! Renders Compose findings as compiler-style diagnostics with source lines, or as JSON.
 
 use std::collections::BTreeMap;
 
@@ -9,23 +9,24 @@ use super::escape;
 use crate::compose::finding::{Finding, Findings, Level};
 use crate::compose::source::{Place, Sources};
 
-/// Longest line that is shown; of a longer one only the part around the place.
+/// Maximum length of a displayed source line. Longer lines are cropped around the span.
 const MAX_LINE: usize = 200;
-/// So many warnings about one key form a group.
+/// Minimum number of warnings about the same key that are collapsed into a group.
 const GROUP_MIN: usize = 3;
-/// Warnings that a group lists after its first.
+/// Maximum number of warnings that a group lists after its first.
 const LISTED_MAX: usize = 10;
 
-/// Whether to colour.
+/// Whether diagnostics use colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
-    /// For a terminal.
+    /// ANSI colours, for a terminal.
     Colour,
-    /// For a file or a pipe.
+    /// No colours, for a file or a pipe.
     Plain,
 }
 
-/// All findings in their order, and a count at the end. Of many warnings about one key, only the first shows its line.
+/// Renders all findings in order, followed by the totals. In a group of similar warnings, only the first
+/// shows its source line.
 #[must_use]
 pub fn text(sources: &Sources, findings: &Findings, style: Style) -> String {
     let mut out = String::new();
@@ -47,7 +48,7 @@ pub fn text(sources: &Sources, findings: &Findings, style: Style) -> String {
     out
 }
 
-/// The key of a finding without names and indexes, such as `services.*.ports`.
+/// Returns a finding's key without names and indexes, such as `services.*.ports`.
 fn kind(finding: &Finding) -> String {
     let mut parts: Vec<&str> = finding.key.split(['.', '[']).take(3).collect();
     if let Some(name) = parts.get_mut(1) {
@@ -56,7 +57,7 @@ fn kind(finding: &Finding) -> String {
     parts.join(".")
 }
 
-/// The findings in order. Warnings of a frequent kind are gathered where the first of them is.
+/// Returns the findings in order, with frequent warnings grouped at the position of their first occurrence.
 fn groups(findings: &Findings) -> Vec<Vec<&Finding>> {
     let mut kinds: BTreeMap<String, Vec<&Finding>> = BTreeMap::new();
     for finding in findings
@@ -75,7 +76,7 @@ fn groups(findings: &Findings) -> Vec<Vec<&Finding>> {
     findings.sorted().into_iter().filter_map(group).collect()
 }
 
-/// One line for each finding of a group after the first.
+/// Renders one line for each finding of a group after the first.
 fn others(sources: &Sources, group: &[&Finding]) -> String {
     let mut out = String::new();
     for finding in group.iter().skip(1).take(LISTED_MAX) {
@@ -95,7 +96,7 @@ fn others(sources: &Sources, group: &[&Finding]) -> String {
     out
 }
 
-/// One finding with its lines.
+/// Renders one finding with its source lines.
 #[must_use]
 pub fn one(sources: &Sources, finding: &Finding, style: Style) -> String {
     let heading = match finding.level {
@@ -124,7 +125,7 @@ pub fn one(sources: &Sources, finding: &Finding, style: Style) -> String {
     renderer.render(&[group])
 }
 
-/// The one line of a place, cut around it when it is long.
+/// Builds the snippet for a span, cropping a long line around it.
 fn snippet<'a>(
     sources: &'a Sources,
     place: Place,
@@ -134,7 +135,7 @@ fn snippet<'a>(
     let line = sources.line(place);
     let start = byte_of(&line, place.column - 1);
     let end = byte_of(&line, place.column - 1 + place.width).max(start);
-    // A window that begins late enough to show the place and is never longer than the limit.
+    // Choose a window of at most `MAX_LINE` characters that contains the start of the span.
     let from = if line.len() > MAX_LINE {
         byte_of(&line, (place.column - 1).saturating_sub(MAX_LINE / 2))
     } else {
@@ -155,31 +156,31 @@ fn snippet<'a>(
         .annotation(annotation)
 }
 
-/// Where the character of a number begins, or the end of the line.
+/// Converts a character index to a byte offset, clamped to the end of the line.
 fn byte_of(line: &str, character: usize) -> usize {
     line.char_indices()
         .nth(character)
         .map_or(line.len(), |(at, _)| at)
 }
 
-/// One finding for machines.
+/// The JSON form of a finding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct JsonFinding<'a> {
     /// `warning` or `error`.
     pub level: &'static str,
-    /// Path of the key.
+    /// Key path, such as `services.web.ports`.
     pub key: &'a str,
-    /// What is the matter.
+    /// Description of the problem.
     pub message: &'a str,
-    /// The file's name as it was given.
+    /// File name as the user wrote it.
     pub file: Option<&'a str>,
-    /// From 1.
+    /// Line number, starting at 1.
     pub line: Option<usize>,
-    /// In characters, from 1.
+    /// Column in characters, starting at 1.
     pub column: Option<usize>,
 }
 
-/// All findings for machines, in their order.
+/// Converts all findings to their JSON form, in the same order as the text output.
 #[must_use]
 pub fn json<'a>(sources: &'a Sources, findings: &'a Findings) -> Vec<JsonFinding<'a>> {
     let one = |finding: &'a Finding| JsonFinding {

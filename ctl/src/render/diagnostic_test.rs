@@ -1,4 +1,4 @@
-//! How findings look.
+//! Tests of diagnostic rendering.
 
 use super::*;
 

@@ -1,14 +1,15 @@
-//! Makes foreign text safe for a terminal. Names, errors and the output of tasks may contain line breaks and escape
-//! sequences, which could forge rows or clear the screen.
+//! Escapes untrusted text for the terminal. Names, errors and task output may contain line breaks and escape
+//! sequences, which could forge table rows or clear the screen.
 
-/// The text as one line. Line breaks and tabs become spaces, and other control characters are spelled out.
+/// Returns the text as one line. Line breaks and tabs become spaces, and other control characters are
+/// escaped.
 #[must_use]
 pub fn line(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
             '\n' | '\r' | '\t' => out.push(' '),
-            // Line separators, and the characters that change the direction of text.
+            // Unicode line separators and bidirectional control characters.
             '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => out.extend(character.escape_unicode()),
             control if control.is_control() => out.push_str(&format!("\\x{:02x}", u32::from(control))),
             plain => out.push(plain),
@@ -17,7 +18,8 @@ pub fn line(text: &str) -> String {
     out
 }
 
-/// As [`line()`], but keeps line breaks. Every line after the first is indented, so that it cannot pass for a message.
+/// Like [`line()`], but keeps line breaks. Continuation lines are indented so that they cannot be mistaken
+/// for separate messages.
 #[must_use]
 pub fn paragraph(text: &str) -> String {
     text.lines().map(line).collect::<Vec<_>>().join("\n  ")

@@ -1,4 +1,4 @@
-//! What `--format` takes: `table`, `json`, or a template, for listings and for inspection.
+//! Parses `--format` for list and inspect commands: `table`, `json` or a Go template.
 
 use std::ffi::OsStr;
 
@@ -12,29 +12,29 @@ use super::table::Table;
 use super::template::Template;
 use shoal_proto::nearest::hint;
 
-/// How a listing is printed.
+/// Output format of a list command.
 #[derive(Debug, Clone)]
 pub enum ListFormat {
-    /// Columns under a head.
+    /// The command's default table.
     Table,
-    /// An object a line.
+    /// One JSON object per line.
     Json,
-    /// A line by this template for each row.
+    /// One line per row, rendered by the template.
     Rows(Template),
-    /// Columns by this template, under a head made of its fields.
+    /// A table with columns defined by the template and headers derived from its field names.
     Columns(Template),
 }
 
-/// How one thing that is inspected is printed.
+/// Output format of an inspect command.
 #[derive(Debug, Clone)]
 pub enum OneFormat {
-    /// An object on one line.
+    /// One line of JSON.
     Json,
-    /// A line by this template.
+    /// One line rendered by the template.
     Template(Template),
 }
 
-/// Reads [`ListFormat`], and lets shells know the words of it.
+/// clap value parser for [`ListFormat`]. Also provides the keywords for shell completion.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadsListFormat;
 
@@ -70,7 +70,7 @@ fn list_format(text: &str) -> Result<ListFormat, String> {
     }
 }
 
-/// Reads [`OneFormat`].
+/// Parses a [`OneFormat`].
 pub fn one_format(text: &str) -> Result<OneFormat, String> {
     match text {
         "json" => Ok(OneFormat::Json),
@@ -89,10 +89,10 @@ fn template(text: &str) -> Result<Template, String> {
 }
 
 impl OneFormat {
-    /// The line for one thing.
+    /// Formats one object, with a trailing newline.
     ///
     /// # Errors
-    /// When the template asks for what it does not have.
+    /// If the template refers to a field that the object lacks.
     pub fn line(&self, data: &Value) -> anyhow::Result<String> {
         let text = match self {
             Self::Json => data.to_string(),
@@ -102,7 +102,7 @@ impl OneFormat {
     }
 }
 
-/// Columns by a template whose parts lie between tabs.
+/// Renders a table from a template with tab-separated columns.
 pub(super) fn columns(template: &Template, items: &[Item]) -> anyhow::Result<String> {
     let Some(first) = items.first() else {
         return Ok(String::new());
@@ -121,7 +121,7 @@ pub(super) fn columns(template: &Template, items: &[Item]) -> anyhow::Result<Str
     Ok(table.render())
 }
 
-/// Each field as what stands above its column: `CurrentState` as `CURRENT STATE`.
+/// Replaces each field's value with its column header, such as `CURRENT STATE` for `CurrentState`.
 fn names(data: &Value) -> Value {
     let Value::Object(fields) = data else {
         return data.clone();

@@ -1,4 +1,5 @@
-//! Inspection with Docker's field names, so that scripts written for Swarm find what they look for.
+//! JSON for the `inspect` commands. Uses Docker's field names, so that scripts written for Swarm keep
+//! working.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -19,14 +20,14 @@ use crate::content_template::DRIVER;
 use crate::render::inspect_template as template;
 pub(crate) use crate::render::inspect_template::{NS, things};
 
-/// A list of objects as Docker prints them.
+/// Formats objects as a pretty-printed JSON array, as Docker does.
 #[must_use]
 pub fn print(found: Vec<Value>) -> String {
     let text = serde_json::to_string_pretty(&Value::Array(found)).expect("JSON values always print");
     format!("{text}\n")
 }
 
-/// Who did something.
+/// Returns the display name of an actor.
 #[must_use]
 pub fn actor(actor: &Actor) -> String {
     match actor {
@@ -36,7 +37,7 @@ pub fn actor(actor: &Actor) -> String {
     }
 }
 
-/// An RFC 3339 time.
+/// Formats a timestamp as RFC 3339.
 #[must_use]
 pub fn time(at: shoal_proto::time::Timestamp) -> String {
     let ms = i64::try_from(at.as_ms()).unwrap_or(i64::MAX);
@@ -45,7 +46,7 @@ pub fn time(at: shoal_proto::time::Timestamp) -> String {
         .unwrap_or_default()
 }
 
-/// The health of an object.
+/// Converts an object's health to JSON.
 #[must_use]
 pub fn health(health: &Health) -> Value {
     json!({"State": health.state.as_str(), "Reason": health.reason, "Since": time(health.since)})
@@ -77,7 +78,7 @@ fn dependency(on: &Dependency) -> Value {
     })
 }
 
-/// A service: settings, template, update status.
+/// Converts a service to JSON, including its settings, task template and update status.
 #[must_use]
 pub fn service(detail: &ServiceDetail) -> Value {
     let service = &detail.row.service;
@@ -118,7 +119,8 @@ pub fn service(detail: &ServiceDetail) -> Value {
     )
 }
 
-/// One revision of a stack: each service as it was asked for. Of secrets and configs, versions and no bytes.
+/// Converts a stack revision to JSON, with the spec of each service. Secrets and configs appear by version,
+/// never by content.
 #[must_use]
 pub fn stack(detail: &StackRevisionDetail) -> Value {
     let spec = |service: &ServiceSpec| {
@@ -220,7 +222,7 @@ fn rollout(rollout: &Rollout) -> Value {
     })
 }
 
-/// A node.
+/// Converts a node to JSON.
 #[must_use]
 pub fn node(row: &NodeRow) -> Value {
     let node = &row.node;
@@ -282,7 +284,8 @@ fn version(row: &ContentRow, version: &ContentVersion) -> Value {
     })
 }
 
-/// A secret without its bytes, or a config with its newest, in base64 as Docker prints them.
+/// Converts a secret or config to JSON. As in Docker, a config includes its latest data in base64, and a
+/// secret has no data.
 #[must_use]
 pub fn content(row: &ContentRow) -> Value {
     let mut spec = json!({"Name": row.name, "Labels": row.labels});
@@ -302,7 +305,7 @@ pub fn content(row: &ContentRow) -> Value {
     )
 }
 
-/// A network.
+/// Converts a network to JSON.
 #[must_use]
 pub fn network(row: &NetworkRow) -> Value {
     let network = &row.network;

@@ -1,4 +1,4 @@
-//! A task's template with Docker's field names.
+//! Converts a task template to JSON with Docker's field names.
 
 use serde_json::{Map, Value, json};
 use shoal_proto::container::{ContainerSpec, FileTarget, HealthCheck, Mount, MountKind, Recursion};
@@ -8,10 +8,10 @@ use shoal_proto::hook::Hook;
 use shoal_proto::resources::Resources;
 use shoal_proto::service::{NetworkTarget, Prefer, RestartCondition, ServiceSettings, TaskTemplate};
 
-/// Nanoseconds in a millisecond: Docker's durations are in nanoseconds.
+/// Nanoseconds per millisecond. Docker reports durations in nanoseconds.
 pub(crate) const NS: u64 = 1_000_000;
 
-/// `Spec.TaskTemplate` of a service.
+/// Builds a service's `Spec.TaskTemplate`.
 pub(super) fn task(template: &TaskTemplate, settings: &ServiceSettings) -> Value {
     let network = |target: &NetworkTarget| match target {
         NetworkTarget::Named(name) => name.clone(),
@@ -46,7 +46,7 @@ pub(super) fn task(template: &TaskTemplate, settings: &ServiceSettings) -> Value
     })
 }
 
-/// Published ports of both kinds.
+/// Lists the ingress and host-mode ports.
 pub(super) fn ports(template: &TaskTemplate, settings: &ServiceSettings) -> Vec<Value> {
     let ingress = settings.ingress_ports.iter().map(|p| {
         json!({"Name": p.name, "Protocol": p.protocol.to_string(), "TargetPort": p.container_port, "PublishedPort": p.published_port,
@@ -59,7 +59,7 @@ pub(super) fn ports(template: &TaskTemplate, settings: &ServiceSettings) -> Vec<
     ingress.chain(host).collect()
 }
 
-/// When a task that ended is replaced.
+/// Builds `RestartPolicy`.
 fn restart(settings: &ServiceSettings) -> Value {
     let condition = match settings.restart.condition {
         RestartCondition::None => "none",
@@ -78,7 +78,8 @@ fn resources(resources: &Resources) -> Value {
     json!({"NanoCPUs": resources.nano_cpus, "MemoryBytes": resources.memory_bytes, "Pids": resources.pids})
 }
 
-/// With countable things as Docker tells them; of Docker's two shapes only the counted one can be asked for.
+/// Builds `Reservations`, including generic resources. Of Docker's two forms, discrete and named, Swarm
+/// services can request only the first.
 fn reservations(template: &TaskTemplate) -> Value {
     let mut value = resources(&template.resources.reservations);
     if template.generic.is_empty() {
@@ -93,7 +94,8 @@ fn reservations(template: &TaskTemplate) -> Value {
     value
 }
 
-/// What a node lends, or a task was given, as Docker tells it: one entry for each thing with a name.
+/// Converts the generic resources that a node advertises or a task holds to Docker's format, with one entry
+/// per named resource.
 pub(crate) fn things(things: &Things) -> Value {
     let one = |(kind, portion): (&String, &Portion)| match portion {
         Portion::Count(count) => vec![json!({"DiscreteResourceSpec": {"Kind": kind, "Value": count}})],
@@ -105,7 +107,7 @@ pub(crate) fn things(things: &Things) -> Value {
     things.iter().flat_map(one).collect()
 }
 
-/// Docker calls the entrypoint `Command` and the command `Args`.
+/// Builds `ContainerSpec`. Docker calls the entrypoint `Command` and the command `Args`.
 fn container(spec: &ContainerSpec) -> Value {
     let image = spec
         .image_digest
@@ -151,7 +153,7 @@ fn container(spec: &ContainerSpec) -> Value {
     without_empty(all)
 }
 
-/// As Docker tells of a command beside a container's own.
+/// Converts a lifecycle hook, using the field names of a Docker exec.
 fn hook(hook: &Hook) -> Value {
     without_empty(json!({
         "Cmd": hook.words,
@@ -162,7 +164,7 @@ fn hook(hook: &Hook) -> Value {
     }))
 }
 
-/// What Docker's services cannot ask for, with the names of its containers.
+/// Converts the options that Swarm services lack, using the field names of Docker containers.
 fn engine(options: &EngineOptions) -> Value {
     let rates = |of: &[DeviceRate], amount: &str| {
         let one = |of: &DeviceRate| json!({"Path": of.path, amount: of.rate});
@@ -268,7 +270,7 @@ fn files<'a>(
     uses.map(one).collect()
 }
 
-/// Docker leaves out what was not asked for.
+/// Removes null, false and empty collection fields, since Docker omits unset fields.
 fn without_empty(value: Value) -> Value {
     let Value::Object(fields) = value else {
         return value;

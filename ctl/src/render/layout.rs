@@ -1,29 +1,28 @@
-//! The lines of a live display: all services at once, in as much detail as the terminal has room for. Pure.
+//! Lays out the live progress display. Shows all services in as much detail as fits the terminal.
 
 use shoal_proto::task::TaskState;
 
 use crate::progress::{Progress, SlotLine, Verdict};
 use crate::render::table::cut;
 
-/// Slots shown of one service, a line each.
+/// Maximum number of slot lines per service.
 const SLOTS_MAX: usize = 20;
-/// Assumed where the terminal does not tell its size.
+/// Fallback when the terminal size is unavailable.
 const USUAL: Screen = Screen {
     columns: 80,
     rows: 24,
 };
 
-/// The room there is, in characters.
+/// Terminal size in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Screen {
-    /// Characters of a line.
     pub(super) columns: usize,
-    /// Lines.
     pub(super) rows: usize,
 }
 
 impl Screen {
-    /// The room of the terminal behind standard error, asked anew each time: windows change.
+    /// Returns the current size of the terminal on standard error. Not cached, because the window can be
+    /// resized.
     #[must_use]
     pub(super) fn of_terminal() -> Self {
         console::Term::stderr()
@@ -35,23 +34,23 @@ impl Screen {
     }
 }
 
-/// How much is shown; the first that fits is taken.
+/// Level of detail, from most to least. The first level that fits is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Detail {
-    /// A line for each slot.
+    /// One line per slot.
     Slots,
-    /// A line for each slot that is not there yet.
+    /// One line per unsettled slot.
     Unsettled,
-    /// A line for each service.
+    /// One line per service.
     Services,
-    /// A line for each service that is not there yet, and one for all others.
+    /// One line per unconverged service, and a count of the converged ones.
     Going,
 }
 
-/// The lines to show. They fit the screen, but for one line that stays free for the cursor.
+/// Returns the display lines. They fit the screen and leave one row free for the cursor.
 #[must_use]
 pub(super) fn lines(services: &[Progress], screen: Screen) -> Vec<String> {
-    // The last column stays free, too: some terminals break a line that reaches it.
+    // Also leave the last column free, because some terminals wrap a line that reaches it.
     let columns = screen.columns.saturating_sub(1).max(20);
     let rows = screen.rows.saturating_sub(1).max(3);
     let fit = |lines: Vec<String>| lines.iter().map(|line| cut(line, columns)).collect();
@@ -100,7 +99,7 @@ fn in_detail(services: &[Progress], detail: Detail) -> Vec<String> {
         Detail::Going => {
             let (mut going, done): (Vec<&Progress>, Vec<&Progress>) =
                 services.iter().partition(|p| p.verdict != Verdict::Converged);
-            // What needs a look comes first.
+            // List failing services first.
             going.sort_by_key(|p| !is_trouble(p));
             out.push(format!("{} of {} services are done", done.len(), services.len()));
             out.extend(going.iter().map(|p| with_first(&head(p), p)));
@@ -109,7 +108,7 @@ fn in_detail(services: &[Progress], detail: Detail) -> Vec<String> {
     out
 }
 
-/// The service's line with what one of its slots is at: one that failed, if there is one.
+/// Appends the status of one unsettled slot to a service's line, preferring a failed slot.
 fn with_first(head: &str, progress: &Progress) -> String {
     let failed = progress.unsettled().find(|slot| has_failed(slot));
     match failed.or_else(|| progress.unsettled().next()) {

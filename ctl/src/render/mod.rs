@@ -1,4 +1,8 @@
-//! What the operator sees: tables, data, progress, inspection in Docker's words.
+//! Terminal and JSON output: tables, `inspect` objects, `--format` templates, plans, diagnostics and
+//! progress.
+//!
+//! Results go to standard output through `output`. Progress text goes to standard error, so that results can
+//! be piped. Untrusted text should pass through `escape` before it reaches a terminal.
 
 pub mod diagnostic;
 pub mod escape;

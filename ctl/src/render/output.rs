@@ -1,4 +1,5 @@
-//! The ways a listing is printed: a table, rows of JSON data, a template for each row, ids alone.
+//! Prints listings as a table, JSON lines, a template or bare ids, and tracks write errors on standard
+//! output.
 
 use std::io::{self, Write};
 use std::sync::OnceLock;
@@ -9,21 +10,22 @@ use serde_json::Value;
 use super::format::{ListFormat, ReadsListFormat};
 use super::table::Table;
 
-/// Options every listing has.
+/// Options shared by all list commands.
 #[derive(Debug, Clone, Args)]
 pub struct ListArgs {
-    /// Show only what matches KEY=VALUE; several values of one key are alternatives
+    /// Filter output by KEY=VALUE; repeat a key to match any of its values
     #[arg(short = 'f', long = "filter", value_name = "KEY=VALUE")]
     pub filters: Vec<String>,
     #[command(flatten)]
-    /// How to print.
+    /// Output format options.
     pub print: PrintArgs,
 }
 
-/// How to print.
+/// Output format options.
 #[derive(Debug, Clone, Args)]
 pub struct PrintArgs {
-    /// table; json: one object a line; or a template such as '{{.Name}}' or 'table {{.ID}}\t{{.Name}}'
+    /// Output format: table, json (one object per line), or a template such as '{{.Name}}' or 'table
+    /// {{.ID}}\t{{.Name}}'
     #[arg(
         long,
         value_name = "FORMAT",
@@ -32,7 +34,7 @@ pub struct PrintArgs {
         value_parser = ReadsListFormat
     )]
     pub format: ListFormat,
-    /// Show ids only
+    /// Only display IDs
     #[arg(short, long)]
     pub quiet: bool,
 }
@@ -40,7 +42,7 @@ pub struct PrintArgs {
 /// The `--format` option of commands that take no template.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct FormatArgs {
-    /// table, or json: one object per line
+    /// Output format: table, or json (one object per line)
     #[arg(
         long,
         value_name = "FORMAT",
@@ -50,31 +52,31 @@ pub struct FormatArgs {
     pub format: Format,
 }
 
-/// For eyes or for programs.
+/// Human-readable or machine-readable output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// For eyes: columns under a head, or sentences.
+    /// Human-readable table or text
     #[value(alias = "text")]
     Table,
-    /// Data.
+    /// One JSON object per line
     Json,
 }
 
-/// One thing in a listing.
+/// One row of a listing.
 #[derive(Debug, Clone)]
 pub struct Item {
-    /// Printed by `-q`.
+    /// Id that `--quiet` prints.
     pub id: String,
-    /// Cells of the table.
+    /// Cells for the default table.
     pub cells: Vec<String>,
-    /// The same as data.
+    /// The row as JSON, for `--format json` and templates.
     pub data: Value,
 }
 
-/// Prints a listing.
+/// Prints a listing to standard output.
 ///
 /// # Errors
-/// When a template asks for what no row has.
+/// If a template refers to an unknown field.
 pub fn print_list(print: &PrintArgs, head: &[&str], items: Vec<Item>) -> anyhow::Result<()> {
     say(&listing(print, head, items)?);
     Ok(())
@@ -102,20 +104,21 @@ fn listing(print: &PrintArgs, head: &[&str], items: Vec<Item>) -> anyhow::Result
     }
 }
 
-/// Whether anybody is left to print for.
+/// Whether an output stream still accepts writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heard {
-    /// Somebody reads.
+    /// The write succeeded.
     Somebody,
-    /// The reader went away, as `head` does.
+    /// The stream is closed, for example because `head` exited.
     Nobody,
 }
 
-/// Why not all of standard output was written: the first failure, which ends the program with an error of its own.
+/// The first write error on standard output, other than a broken pipe. `main` reports it and exits with a
+/// failure.
 static LOST: OnceLock<String> = OnceLock::new();
 
-/// Prints to standard output. A reader that went away is no error, but a reason to stop; so is a full disk, which [`lost`]
-/// tells.
+/// Writes to standard output and returns whether the caller should keep writing. A broken pipe is not an
+/// error. Other failures, such as a full disk, are recorded for [`lost`].
 pub fn say(text: &str) -> Heard {
     let mut out = anstream::stdout().lock();
     let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
@@ -125,24 +128,24 @@ pub fn say(text: &str) -> Heard {
     })
 }
 
-/// Why something that was said did not arrive; none where it did, or where the reader went away.
+/// Returns the first write error on standard output, ignoring broken pipes.
 #[must_use]
 pub fn lost() -> Option<&'static str> {
     LOST.get().map(String::as_str)
 }
 
-/// Writes bytes as they are.
+/// Writes raw bytes and flushes them.
 ///
 /// # Errors
-/// When they cannot be written for another reason than that the reader went away.
+/// If the write fails for any reason other than a broken pipe.
 pub fn pass_on(mut to: impl Write, bytes: &[u8]) -> io::Result<Heard> {
     heard(to.write_all(bytes).and_then(|()| to.flush()))
 }
 
-/// Whether what was written had a reader.
+/// Converts the result of a write, treating a broken pipe as a closed stream.
 ///
 /// # Errors
-/// When it was not written for any other reason.
+/// If the write failed for any other reason.
 pub fn heard(written: io::Result<()>) -> io::Result<Heard> {
     match written {
         Ok(()) => Ok(Heard::Somebody),

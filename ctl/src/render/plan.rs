@@ -1,4 +1,4 @@
-//! Plans and differences for eyes and for programs. Values of secrets are in neither.
+//! Renders plans as text and as JSON. Neither contains secret values.
 
 use serde_json::{Value, json};
 
@@ -6,10 +6,10 @@ use super::table::cut;
 use crate::client::{StackChange, StackDeployed};
 use crate::plan::{Change, Effect, FieldChange, What};
 
-/// Longest value shown, in characters; data for programs has all of it.
+/// Maximum length of a value in text output. JSON output is not truncated.
 const VALUE_CHARACTERS_MAX: usize = 200;
 
-/// One line for each thing that changes, its fields below it, and a sum at the end.
+/// Renders one line per changed object with its fields below it, followed by a summary.
 #[must_use]
 pub fn text(changes: &[Change]) -> String {
     let mut out = String::new();
@@ -39,7 +39,7 @@ const fn sign(what: What) -> char {
     }
 }
 
-/// Of a service that rolls it is told which fields are why.
+/// Formats a field change. For a rolling update, marks the fields that cause tasks to be replaced.
 fn line(field: &FieldChange, what: What) -> String {
     let shown = |value: &String| cut(&value.escape_debug().to_string(), VALUE_CHARACTERS_MAX);
     let name = &field.field;
@@ -57,7 +57,7 @@ fn line(field: &FieldChange, what: What) -> String {
     }
 }
 
-/// `2 rolled, 1 created, 4 unchanged`; what does not occur is not counted.
+/// Formats a summary such as `1 created, 2 rolled, 4 unchanged`, omitting zero counts.
 fn sum(changes: &[Change]) -> String {
     let order = [
         What::Created,
@@ -79,7 +79,7 @@ fn sum(changes: &[Change]) -> String {
     format!("{}\n", parts.join(", "))
 }
 
-/// The same as data, one change each.
+/// Converts a plan to JSON, one object per change.
 #[must_use]
 pub fn json(changes: &[Change]) -> Vec<Value> {
     let field = |field: &FieldChange| {
@@ -103,7 +103,8 @@ pub fn json(changes: &[Change]) -> Vec<Value> {
     changes.iter().map(change).collect()
 }
 
-/// What was done, as data: one change each, with its notes from `changes`, and the revision that the stack is at.
+/// Converts a completed deployment to JSON: one object per change, with its notes from `changes`, and a last
+/// object with the stack's revision.
 #[must_use]
 pub fn done(stack: &str, deployed: &StackDeployed, changes: &[Change]) -> Vec<Value> {
     let line = |(done, change): (&StackChange, &Change)| {

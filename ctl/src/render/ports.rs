@@ -1,10 +1,10 @@
-//! Published ports as Docker writes them: `*:8080->80/tcp`.
+//! Formats published ports as Docker does: `*:8080->80/tcp`.
 
 use std::net::IpAddr;
 
 use shoal_proto::service::{HostPort, IngressPort};
 
-/// As it is written before a port.
+/// Formats a bind address, with `*` for all addresses and brackets around IPv6.
 fn address(of: Option<IpAddr>) -> String {
     match of {
         None => "*".to_owned(),
@@ -13,7 +13,7 @@ fn address(of: Option<IpAddr>) -> String {
     }
 }
 
-/// Ports every node answers on.
+/// Formats ingress ports, which are published on every node.
 #[must_use]
 pub fn ingress(ports: &[IngressPort]) -> String {
     let show = |p: &IngressPort| {
@@ -23,7 +23,8 @@ pub fn ingress(ports: &[IngressPort]) -> String {
     ports.iter().map(show).collect::<Vec<_>>().join(",")
 }
 
-/// Ports the Engine publishes for one task; those it chose itself are in `chosen` as container port and node port.
+/// Formats a task's host-mode ports. `chosen` lists the ports that the Engine assigned, as `(container port,
+/// node port)`.
 #[must_use]
 pub fn host(ports: &[HostPort], chosen: &[(u16, u16)]) -> String {
     let show = |p: &HostPort| {

@@ -1,10 +1,10 @@
-//! `inspect --pretty`: an object as indented text.
+//! Renders an object as indented text for `inspect --pretty`.
 
 use serde_json::Value;
 
 use super::escape;
 
-/// The fields of an object, one per line. Empty fields are left out.
+/// Renders one field per line, omitting empty fields.
 #[must_use]
 pub fn text(object: &Value) -> String {
     let mut out = String::new();
@@ -39,7 +39,7 @@ fn is_empty(value: &Value) -> bool {
         Value::Null => true,
         Value::String(text) => text.is_empty(),
         Value::Array(items) => items.iter().all(is_empty),
-        // An object without fields, as in `"Global": {}`, is a value.
+        // An object without fields, as in `"Global": {}`, carries meaning and is kept.
         Value::Object(fields) => !fields.is_empty() && fields.values().all(is_empty),
         Value::Bool(_) | Value::Number(_) => false,
     }

@@ -1,4 +1,4 @@
-//! Progress of services: live lines on a terminal, one line per change elsewhere, nothing when quiet.
+//! Displays progress: redrawn in place on a terminal, one line per change in a pipe, or as JSON lines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,24 +12,24 @@ use crate::render::layout::{Screen, lines};
 use crate::render::output::say;
 use crate::render::table::local_time;
 
-/// Lines remembered of one service.
+/// Maximum number of lines remembered per service for deduplication.
 const LINES_MAX: usize = 1_000;
 
-/// How much is told.
+/// How progress is displayed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Loudness {
-    /// Nothing.
+    /// No progress output.
     Quiet,
-    /// A line per news, for pipes and logs.
+    /// One line per change, for pipes and logs.
     Lines,
-    /// All services and slots at once, redrawn in place.
+    /// All services and slots, redrawn in place.
     Live,
-    /// An object a line for each news, on standard output.
+    /// One JSON object per change, on standard output.
     Data,
 }
 
 impl Loudness {
-    /// What fits standard error.
+    /// Returns the live mode if standard error is a terminal, and the line mode otherwise.
     #[must_use]
     pub fn of_terminal() -> Self {
         use std::io::IsTerminal as _;
@@ -41,14 +41,15 @@ impl Loudness {
     }
 }
 
-/// Where progress is shown: on standard error, so that standard output stays data.
+/// The progress display. Text goes to standard error, which keeps standard output free for data.
 pub struct Display {
     loudness: Loudness,
     bar: ProgressBar,
     told: BTreeMap<String, Told>,
 }
 
-/// What was told of one service since its count last changed: an attempt that fails like the one before is no news.
+/// The lines printed for a service since its slot count last changed. Used to suppress repeats, such as
+/// identical failures.
 #[derive(Debug, Default)]
 struct Told {
     count: String,
@@ -66,7 +67,7 @@ impl Told {
     }
 }
 
-/// A start that comes nearer is no news either, nor is the end of the time for which tasks are watched.
+/// Strips the restart and monitor countdowns, so that a timer tick does not count as a change.
 fn without_countdown(line: &str) -> String {
     const COUNTDOWN: &str = ", next start in ";
     let parts = line.split("; ").filter(|part| !part.starts_with(WATCHED));
@@ -75,14 +76,14 @@ fn without_countdown(line: &str) -> String {
 }
 
 impl Display {
-    /// A display that has shown nothing yet.
+    /// Creates an empty display.
     #[must_use]
     pub fn new(loudness: Loudness) -> Self {
         let target = match loudness {
             Loudness::Live => ProgressDrawTarget::stderr(),
             Loudness::Lines | Loudness::Quiet | Loudness::Data => ProgressDrawTarget::hidden(),
         };
-        // A terminal that cannot move its cursor (TERM is dumb, or not set) is told line by line.
+        // Fall back to line mode if the terminal cannot move its cursor (`TERM` is `dumb` or unset).
         let loudness = match loudness {
             Loudness::Live if target.is_hidden() => Loudness::Lines,
             other => other,
@@ -96,7 +97,7 @@ impl Display {
         }
     }
 
-    /// Shows how far all services are.
+    /// Updates the display with the current progress of all services.
     pub fn show(&mut self, services: &[Progress]) {
         match self.loudness {
             Loudness::Quiet => {}
@@ -121,28 +122,29 @@ impl Display {
         }
     }
 
-    /// Says what is waited for, once it takes long.
+    /// Prints a "still waiting" line for each unfinished service.
     pub fn tell_waiting(&self, services: &[Progress]) {
         if !self.is_text() {
             return;
         }
-        // All slots may be as wanted while others are still to stop.
+        // Filter by state rather than by count, because all slots can be up to date while old tasks are still
+        // stopping.
         for progress in services.iter().filter(|p| p.verdict.is_open()) {
             self.print(&format!("still waiting for {}", progress.summary()));
         }
     }
 
-    /// Says what is wrong and does not end the waiting, however little else is told.
+    /// Prints a warning, even in quiet mode.
     pub fn warn(&self, warning: &str) {
         self.bar.suspend(|| anstream::eprintln!("warning: {warning}"));
     }
 
-    /// Leaves the last lines standing.
+    /// Stops redrawing and leaves the last frame on the screen.
     pub fn finish(&self) {
         self.bar.abandon();
     }
 
-    /// Prints a line above the live display. In a pipe it begins with the time.
+    /// Prints a line above the live display. In other modes, the line is prefixed with the time.
     pub fn print(&self, line: &str) {
         let stamp = match self.loudness {
             Loudness::Live => String::new(),
@@ -151,14 +153,14 @@ impl Display {
         self.bar.suspend(|| anstream::eprintln!("{stamp}{line}"));
     }
 
-    /// Whether progress is shown as text.
+    /// Returns true if progress is shown as text.
     #[must_use]
     pub const fn is_text(&self) -> bool {
         matches!(self.loudness, Loudness::Lines | Loudness::Live)
     }
 }
 
-/// For programs.
+/// Converts a progress snapshot to JSON.
 fn as_data(progress: &Progress) -> Value {
     let slot = |slot: &SlotLine| {
         json!({

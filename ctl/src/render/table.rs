@@ -1,17 +1,17 @@
-//! Plain columns, as Docker prints them.
+//! Docker-style plain text tables, and helpers to format and sort their cells.
 
 use std::cmp::Ordering;
 
 use shoal_proto::time::Timestamp;
 
-/// Rows under a head, padded to the widest cell of each column, three blanks apart.
+/// A table with a header row. Columns are padded to their widest cell and separated by three spaces.
 #[derive(Debug, Clone)]
 pub struct Table {
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    /// A table with this head.
+    /// Creates a table with the given column headers.
     #[must_use]
     pub fn new(head: &[&str]) -> Self {
         Self {
@@ -19,7 +19,7 @@ impl Table {
         }
     }
 
-    /// Adds a row; it has as many cells as the head.
+    /// Adds a row and escapes its cells. The row must have one cell per column.
     pub fn row(&mut self, cells: Vec<String>) {
         debug_assert_eq!(
             cells.len(),
@@ -30,7 +30,7 @@ impl Table {
             .push(cells.iter().map(|cell| super::escape::line(cell)).collect());
     }
 
-    /// The text, with a line's end after each row.
+    /// Renders the table, with a newline after each row.
     #[must_use]
     pub fn render(&self) -> String {
         let columns = self.rows[0].len();
@@ -56,13 +56,13 @@ impl Table {
     }
 }
 
-/// How long ago: `3 minutes ago`.
+/// Formats the time elapsed since `at`, such as `3 minutes ago`.
 #[must_use]
 pub fn since(at: Timestamp) -> String {
     format!("{} ago", ago(crate::clock::now().ms_since(at)))
 }
 
-/// A time in this machine's time zone, in a format of `strftime`.
+/// Formats a timestamp in the local time zone with a `strftime` format.
 #[must_use]
 pub fn local_time(at: Timestamp, format: &str) -> String {
     let at =
@@ -72,7 +72,7 @@ pub fn local_time(at: Timestamp, format: &str) -> String {
         .to_string()
 }
 
-/// How long, in one word and a number: `3 minutes`.
+/// Formats a duration in its largest whole unit, such as `3 minutes`.
 #[must_use]
 pub fn ago(ms: u64) -> String {
     const UNITS: [(u64, &str); 5] = [
@@ -92,7 +92,7 @@ pub fn ago(ms: u64) -> String {
     "less than a second".to_owned()
 }
 
-/// Orders names as people do: `web2` before `web10`.
+/// Compares names in natural order, so that `web2` sorts before `web10`.
 #[must_use]
 pub fn natural(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (parts(a), parts(b));
@@ -107,7 +107,7 @@ pub fn natural(a: &str, b: &str) -> Ordering {
     }
 }
 
-/// Runs of digits as numbers, without their leading zeros; what lies between them as text.
+/// Splits a name into sort keys for its runs of digits and of other characters. Leading zeros are dropped.
 fn parts(name: &str) -> impl Iterator<Item = (usize, &str)> {
     let is_digit = |c: char| c.is_ascii_digit();
     let same = move |a: &char, b: &char| is_digit(*a) == is_digit(*b);
@@ -119,14 +119,14 @@ fn parts(name: &str) -> impl Iterator<Item = (usize, &str)> {
         rest = after;
         if is_digit(first) {
             let digits = part.trim_start_matches('0');
-            // A longer number is a larger one; a number goes before a text.
+            // The length comes first in the key, so longer numbers sort later and numbers sort before text.
             return Some((digits.len(), digits));
         }
         Some((usize::MAX, part))
     })
 }
 
-/// Cuts a text at so many characters, with a sign that it was cut.
+/// Truncates text to `characters_max` characters, including a trailing `…` if it was shortened.
 #[must_use]
 pub fn cut(text: &str, characters_max: usize) -> String {
     if text.chars().count() <= characters_max {

@@ -1,5 +1,5 @@
-//! Templates in Go's language over what commands show, as Docker's `--format` takes them. A field that is not there is an
-//! error with the one that was probably meant, never a hole in the output.
+//! Go templates for `--format`, compatible with Docker's. An unknown field is an error that suggests the
+//! closest name, rather than a gap in the output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,10 +11,10 @@ use serde_json::Value as Json;
 
 use shoal_proto::nearest::hint;
 
-/// Fields named in a message.
+/// Maximum number of field names listed in an error message.
 const FIELDS_TOLD_MAX: usize = 20;
 
-/// A template that was read.
+/// A parsed `--format` template.
 #[derive(Clone)]
 pub struct Template {
     text: String,
@@ -28,10 +28,11 @@ impl fmt::Debug for Template {
 }
 
 impl Template {
-    /// Reads a template, with `\\t` and `\\n` as shells leave them.
+    /// Parses a template. The escapes `\t` and `\n`, which shells pass through literally, become a tab and a
+    /// newline.
     ///
     /// # Errors
-    /// When it is none: where, and why.
+    /// If the syntax is invalid. The message includes the line and column.
     pub fn parse(text: &str) -> Result<Self, String> {
         let text = text.replace("\\t", "\t").replace("\\n", "\n");
         let empty = gotmpl::Template::new("").missing_key(MissingKey::Error);
@@ -46,17 +47,17 @@ impl Template {
         })
     }
 
-    /// The text for one thing.
+    /// Renders the template for one object.
     ///
     /// # Errors
-    /// When it has no such field, or a function cannot do what it is asked.
+    /// If a field does not exist or a template function fails.
     pub fn render(&self, data: &Json) -> anyhow::Result<String> {
         let with_zero_values = |_| {
             let mut filled = data.clone();
             super::zero_values::fill("", &mut filled);
             self.parsed.execute_to_string(&from_json(&filled))
         };
-        // Only as a second attempt, so that `{{json .}}` prints no empty fields.
+        // Add zero values only on a second attempt, so that `{{json .}}` prints no empty fields.
         self.parsed
             .execute_to_string(&from_json(data))
             .or_else(with_zero_values)
@@ -99,7 +100,7 @@ fn no_field(key: &str, data: &Json) -> String {
     format!("there is no field .{key}{near} (fields are {})", top.join(", "))
 }
 
-/// Names of all fields, however deep.
+/// Collects the field names at every depth.
 fn collect<'a>(data: &'a Json, names: &mut BTreeSet<&'a str>) {
     match data {
         Json::Object(fields) => {
@@ -115,7 +116,7 @@ fn collect<'a>(data: &'a Json, names: &mut BTreeSet<&'a str>) {
 
 type Function = fn(&[Value]) -> Result<Value, TemplateError>;
 
-/// Docker's functions beside the language's own.
+/// The functions that Docker adds to Go's built-in ones.
 const FUNCTIONS: [(&str, Function); 8] = [
     ("json", |arguments| match arguments {
         [value] => Ok(text(as_json(value).to_string())),

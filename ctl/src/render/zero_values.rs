@@ -1,8 +1,9 @@
-//! Docker evaluates templates on Go structs, so a field that its JSON omits still exists, with its zero value.
+//! Zero values for `--format` templates. Docker evaluates templates on Go structs, so a field that its JSON
+//! omits still exists, with its zero value.
 
 use serde_json::{Value, json};
 
-/// Adds Docker's missing fields to every object in `value`, which is the field `name` of its parent.
+/// Recursively adds the missing Docker fields to `value`. `name` is the key of `value` in its parent.
 pub(super) fn fill(name: &str, value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(|item| fill(name, item)),
@@ -20,7 +21,8 @@ pub(super) fn fill(name: &str, value: &mut Value) {
     }
 }
 
-/// The fields of the struct under this name that Shoal's JSON may lack. A pointer's zero value is null.
+/// Returns the zero values of the fields that Shoal's JSON may omit from the struct under `name`. Go pointers
+/// are null.
 fn fields_of(name: &str) -> Value {
     match name {
         "ContainerSpec" => json!({

@@ -1,4 +1,4 @@
-//! The options of commands that wait, and the last line that such a command prints.
+//! Options shared by commands that wait, and the final line that those commands print.
 
 use std::time::Duration;
 
@@ -11,16 +11,16 @@ use crate::values::duration_ms;
 
 const DEFAULT_TIMEOUT_MS: u64 = 10 * 60 * 1_000;
 
-/// Options of every command that waits.
+/// Options shared by all commands that wait.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct WaitArgs {
-    /// Return at once, without waiting until it is done
+    /// Exit immediately instead of waiting for completion
     #[arg(short, long)]
     pub detach: bool,
-    /// Show no progress
+    /// Suppress progress output
     #[arg(short, long)]
     pub quiet: bool,
-    /// text, or json: one object per line on standard output, the last with the outcome
+    /// Output format: text, or json (one object per line on standard output, ending with the outcome)
     #[arg(
         long,
         value_name = "FORMAT",
@@ -28,22 +28,22 @@ pub struct WaitArgs {
         hide_possible_values = true
     )]
     pub format: Format,
-    /// Stop waiting after so long without progress; it goes on in the cluster [default: 10m]
+    /// Stop waiting after this long without progress; the operation continues in the cluster [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     timeout: Option<u64>,
-    /// Fail once tasks have kept crashing for so long while nothing else is left to wait for
+    /// Fail if tasks keep crashing for this long once all other services have settled
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration_ms)]
     crash_timeout: u64,
 }
 
 impl WaitArgs {
-    /// How long to wait without progress, in milliseconds.
+    /// Returns how long to wait without progress, in milliseconds.
     #[must_use]
     pub fn timeout_ms(&self) -> u64 {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT_MS)
     }
 
-    /// As [`Self::timeout_ms`], without the default.
+    /// Like [`Self::timeout_ms`], but returns `None` if `--timeout` was not given.
     #[must_use]
     pub const fn given_timeout_ms(&self) -> Option<u64> {
         self.timeout
@@ -53,14 +53,15 @@ impl WaitArgs {
         Duration::from_millis(self.crash_timeout)
     }
 
-    /// Prints the word that ends a successful wait.
+    /// Prints the final status of a successful wait, such as `converged`.
     pub fn print_done(&self, word: Option<&str>) {
         if let Some(word) = word.filter(|_| !self.detach && !self.quiet && self.format == Format::Table) {
             anstream::eprintln!("{word}");
         }
     }
 
-    /// Prints what was accepted, such as an id, line by line.
+    /// Prints an acknowledgement, such as an id. With `--format json`, each line becomes an `accepted`
+    /// object.
     pub fn say(&self, text: &str) {
         match self.format {
             Format::Table => drop(say(text)),
@@ -72,14 +73,15 @@ impl WaitArgs {
         }
     }
 
-    /// Ignores `--detach` in a dry run, which has nothing to wait for.
+    /// Clears `--detach` in a dry run, which never waits.
     #[must_use]
     pub const fn only_planned_if(mut self, dry_run: bool) -> Self {
         self.detach = self.detach && !dry_run;
         self
     }
 
-    /// Runs a command that may wait. With `--format json`, the last line is its outcome, however it ends.
+    /// Runs a command that may wait. With `--format json`, the last line printed is the outcome, even after a
+    /// failure.
     ///
     /// # Errors
     /// If the command fails or is interrupted.
@@ -88,7 +90,7 @@ impl WaitArgs {
         command: impl Future<Output = anyhow::Result<Exit>>,
     ) -> anyhow::Result<Exit> {
         let ended = tokio::select! {
-            // The command's own message about an interruption takes precedence.
+            // Poll the command first, so that its own Ctrl-C message takes precedence.
             biased;
             ended = command => ended,
             _ = tokio::signal::ctrl_c() => Err(exit::interrupted()),
@@ -100,7 +102,7 @@ impl WaitArgs {
     }
 }
 
-/// The last line for programs.
+/// Builds the final `outcome` object of the JSON output.
 pub(super) fn outcome(ended: &anyhow::Result<Exit>, is_detached: bool) -> Value {
     let (exit, message) = match ended {
         Ok(exit) if is_detached => (*exit, "accepted, and not waited for".to_owned()),

@@ -1,4 +1,4 @@
-//! What the cluster says now of services and nodes that are waited for.
+//! Polls the cluster for the services and nodes that are being waited for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +8,10 @@ use crate::exit::Exit;
 use crate::progress::{self, Progress, Verdict};
 use crate::render::table::natural;
 
-/// Looks once at everything that has a goal.
+/// Fetches the current progress towards each goal, sorted by name.
 ///
 /// # Errors
-/// When no manager answers.
+/// If no manager responds.
 pub(super) async fn look(
     cluster: &mut Cluster,
     goals: &BTreeMap<String, Goal>,
@@ -48,7 +48,7 @@ pub(super) async fn look(
         found.extend(services.iter().map(of));
     }
     for (id, _) in removed {
-        // A task whose service is gone still holds its node until its container is.
+        // The tasks of a removed service stay assigned to their nodes until their containers are gone.
         let tasks = cluster.tasks(vec![format!("service={id}")]).await;
         found.extend(progress::look_removed(id, &tasks.or_else(gone_is_empty)?));
     }
@@ -59,7 +59,7 @@ pub(super) async fn look(
     Ok(found)
 }
 
-/// None when the node is gone.
+/// Fetches the progress of a drain. Returns `None` if the node no longer exists.
 async fn look_at_node(cluster: &mut Cluster, id: &str) -> anyhow::Result<Option<Progress>> {
     let node = match cluster.node(id).await {
         Ok(node) => node,
@@ -77,7 +77,7 @@ async fn look_at_node(cluster: &mut Cluster, id: &str) -> anyhow::Result<Option<
     Ok(Some(progress::look_drained(id, &node.name(), &all)))
 }
 
-/// A service that is gone altogether is not known any more, and has no tasks.
+/// Treats a rejected task listing as empty, because the managers no longer recognise a fully deleted service.
 fn gone_is_empty(error: anyhow::Error) -> anyhow::Result<Vec<TaskRow>> {
     if crate::exit::of(&error) == Exit::Refused {
         Ok(Vec::new())

@@ -1,4 +1,4 @@
-//! Reports failed tasks during a wait, and turns the end of the wait into an exit code.
+//! Reports failed tasks during a wait, and converts the outcome of the wait into an exit code.
 
 use std::time::Duration;
 
@@ -12,19 +12,19 @@ use crate::render::escape;
 use crate::render::progress::Display;
 use crate::values::show_duration;
 
-/// Log lines shown of a task that failed.
+/// Number of log lines printed for a failed task.
 const LOG_LINES: u64 = 20;
-/// How long a node may take to send them.
+/// Timeout for fetching those log lines.
 const LOG_WITHIN: Duration = Duration::from_secs(5);
-/// Services whose failure is shown in one wait.
+/// Maximum number of services for which one wait prints a failure.
 const FAILURES_MAX: usize = 5;
 
-/// The context of the error of a wait that ended because tasks keep crashing.
+/// Error context that marks a wait as ended by a crash loop.
 #[derive(Debug, thiserror::Error)]
 #[error("tasks keep crashing, and the cluster keeps restarting them")]
 pub struct CrashLoop;
 
-/// Reports the first failed task of each service, and what the cluster decided.
+/// Prints the first failed task of each service, and any rollback or pause that the cluster has started.
 pub(super) async fn news(cluster: &mut Cluster, waiting: &mut Waiting) {
     if !waiting.display.is_text() {
         return;

@@ -1,8 +1,8 @@
-//! Broken files as people break them, each with a part of what must be said. Sorted by what is broken.
+//! Compose files with typical mistakes, grouped by topic.
 
-/// The text, and what must be said of it.
+/// Pairs of file content and a substring of the expected error.
 pub(crate) const FILES: &[(&str, &str)] = &[
-    // YAML.
+    // YAML syntax.
     ("", "the file is empty"),
     ("# only a comment\n", "the file is empty"),
     ("---\n", "expected a mapping"),
@@ -46,7 +46,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
     ),
     ("services: \u{1}\n", "not a text file"),
     ("\u{feff}\n", "empty"),
-    // Variables.
+    // Variable interpolation.
     ("services: {web: {image: '${'}}\n", "expected a variable name"),
     ("services: {web: {image: '${A'}}\n", "not closed"),
     ("services: {web: {image: '${1A}'}}\n", "expected a variable name"),
@@ -64,7 +64,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "B is missing: inner",
     ),
     ("services: {web: {image: '$A'}}\n", "the image is empty"),
-    // Shapes of the top level.
+    // Top-level structure.
     ("web: {image: x}\n", "in the first layout"),
     ("services: web\n", "mapping"),
     ("services: [web]\n", "mapping"),
@@ -275,7 +275,7 @@ pub(crate) const FILES: &[(&str, &str)] = &[
         "services: {web: {image: x}}\nconfigs: {a: {content: x, environment: Y}}\n",
         "several sources",
     ),
-    // deploy.
+    // The `deploy` section.
     ("services: {web: {image: x, deploy: []}}\n", "mapping"),
     (
         "services: {web: {image: x, deploy: {replicas: -1}}}\n",

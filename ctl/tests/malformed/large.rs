@@ -1,6 +1,6 @@
-//! Broken files that are shorter to make than to keep: bombs, heaps, towers and noise.
+//! Generated malformed files: alias bombs, huge collections, deep nesting and binary data.
 
-/// Name, content, and what must be said of it.
+/// Returns the name, content and expected error substring of each file.
 pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let texts = [
         ("alias-bomb", alias_bomb(), "once aliases are written out"),
@@ -69,7 +69,7 @@ pub(crate) fn files() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     texts.chain(binary()).collect()
 }
 
-/// Long lists below the keys of one service.
+/// Returns files with a very long list under one service key.
 fn lists() -> Vec<(&'static str, String, &'static str)> {
     vec![
         (
@@ -103,7 +103,7 @@ fn lists() -> Vec<(&'static str, String, &'static str)> {
 }
 
 fn binary() -> Vec<(&'static str, Vec<u8>, &'static str)> {
-    // A fixed sequence that looks like noise.
+    // Deterministic pseudo-random bytes from a linear congruential generator.
     let mut state = 1_u32;
     let noise = std::iter::repeat_with(|| {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -127,20 +127,21 @@ fn many(count: usize, line: impl Fn(usize) -> String) -> String {
     (0..count).map(line).collect()
 }
 
-/// A service that is wrong, with a long list below one key.
+/// Builds an invalid service with a long list under `key`.
 fn long_list(key: &str, count: usize, item: impl Fn(usize) -> String) -> String {
     let items = many(count, |n| format!("   - {}\n", item(n)));
     format!("services:\n a:\n  image: x\n  tty: maybe\n  {key}:\n{items}")
 }
 
-/// Many names that are not known, each like all of those that are.
+/// Builds a file with many unknown network names that resemble all declared ones, to stress "did you mean"
+/// suggestions.
 fn guesses() -> String {
     let known = many(300, |n| format!(" network-{n}:\n"));
     let service = long_list("networks", 100_000, |n| format!("netwrok_{n}"));
     format!("{service}networks:\n{known}")
 }
 
-/// A long list that is merged over another one, item by item.
+/// Builds a long list that `extends` merges into another, item by item.
 fn merged_lists(count: usize) -> String {
     let base = long_list("dns_opt", count, |n| format!("a{n}"));
     let items = many(count, |n| format!("   - b{n}\n"));
@@ -152,7 +153,7 @@ fn alias_bomb() -> String {
     format!("x-0: &a0 {{x: 1}}\n{}", (1..40).map(lines).collect::<String>())
 }
 
-/// Mappings that take in mappings, each with keys of its own.
+/// Builds mappings that merge earlier mappings, each adding a key.
 fn merge_bomb() -> String {
     let lines = |n: usize| {
         let merged: Vec<String> = (n.saturating_sub(8)..n).map(|at| format!("*a{at}")).collect();
@@ -181,7 +182,7 @@ fn extending(count: usize) -> String {
     format!("services:\n b: {{image: x, environment: {{{variables}}}}}\n{services}")
 }
 
-/// The default of a default, each twice.
+/// Builds nested variable defaults that double at each level.
 fn doubling_variables() -> String {
     let inner = (0..16).fold("Xx".to_owned(), |inner, _| format!("${{A:-{inner}{inner}}}"));
     format!("services: {{a: {{image: \"{inner}\"}}}}")

@@ -1,4 +1,4 @@
-//! `ports:` in both forms, ranges written out.
+//! Reads `ports:` in the short and long syntax, and expands ranges into single ports.
 
 use std::net::IpAddr;
 
@@ -10,10 +10,10 @@ use crate::compose::path::Path;
 use crate::compose::short::{self, ShortPort};
 use crate::compose::tree::Node;
 
-/// Ports one service may publish.
+/// Maximum number of published ports per service.
 const MAX_PORTS: usize = 1_000;
 
-/// A port as written: each part a text, whichever form it came from.
+/// A port entry in either syntax, before its numbers, address and protocol are parsed.
 struct Written {
     name: String,
     parts: ShortPort,
@@ -95,7 +95,7 @@ fn written(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Writt
     })
 }
 
-/// `x-shoal: {prefer: local}` of a port that every node answers on.
+/// Reads `x-shoal: {prefer: local}`, which is valid only for ingress ports.
 fn prefer(reader: &mut Reader<'_>, port: &Section<'_, '_>, mode: PortMode) -> Option<Prefer> {
     let ours = reader.section(port, "x-shoal")?;
     let prefer = reader.parsed(&ours, "prefer", |text| match (text, mode) {
@@ -149,7 +149,7 @@ fn expand(written: &Written) -> Result<Vec<Port>, String> {
     Ok(targets.into_iter().zip(published).map(port).collect())
 }
 
-/// `80` or `80-82`, as one side of a port.
+/// Parses a port (`80`) or a range (`80-82`). `port` is only used for the error message.
 fn range(text: &str, port: &ShortPort) -> Result<Vec<u16>, String> {
     let number = |text: &str| match text.trim().parse::<u16>() {
         Ok(port) if port > 0 => Ok(port),

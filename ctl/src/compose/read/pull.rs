@@ -1,4 +1,4 @@
-//! `pull_policy:`: when a node asks the registry for an image.
+//! Reads `pull_policy:`, which controls when a node pulls an image from the registry.
 
 use shoal_proto::container::PullPolicy;
 
@@ -27,7 +27,8 @@ pub(super) fn read(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> PullPolicy {
         .map_or(PullPolicy::Missing, |at| at.value)
 }
 
-/// `daily`, `weekly`, `every_12h`; `refresh` goes with a key for the age.
+/// Returns true for policies that depend on the image's age: `daily`, `weekly`, `every_12h`, and `refresh`,
+/// which takes the age from a separate key.
 fn is_by_age(policy: &str) -> bool {
     let every = policy.strip_prefix("every_");
     let age = every.is_some_and(|age| age.starts_with(|c: char| c.is_ascii_digit()));

@@ -1,11 +1,11 @@
-//! `secrets:` and `configs:` of a service, in both forms.
+//! Reads a service's `secrets:` and `configs:` in the short and long syntax.
 
 use super::{Reader, Section};
 use crate::compose::model::{At, Reference};
 use crate::compose::path::Path;
 use crate::compose::tree::Node;
 
-/// Readable by everybody, as Swarm has it.
+/// World-readable, as in Swarm.
 const DEFAULT_MODE: u32 = 0o444;
 
 pub(super) fn read(reader: &mut Reader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<At<Reference>> {

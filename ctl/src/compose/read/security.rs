@@ -1,5 +1,7 @@
-//! `security_opt:`, in the words of `docker run`. Each option gets the one form that every Engine takes, and a profile of
-//! this machine is taken along: the nodes do not have the file.
+//! Reads `security_opt:`, which uses the syntax of `docker run --security-opt`.
+//!
+//! Each option is normalised to a form that every Engine version accepts. Seccomp profiles are read from the
+//! local disk and inlined, because the nodes do not have the file.
 
 use shoal_proto::limits::TEXT_BYTES_MAX;
 use shoal_proto::nearest::hint;
@@ -7,7 +9,6 @@ use shoal_proto::nearest::hint;
 use super::{Reader, Section};
 use crate::compose::{bounded, short};
 
-/// Names of all options.
 const NAMES: [&str; 6] = [
     "apparmor",
     "label",
@@ -16,7 +17,7 @@ const NAMES: [&str; 6] = [
     "systempaths",
     "writable-cgroups",
 ];
-/// What `label=` takes with a value behind it.
+/// The `label=` settings that take a value.
 const LABELS: [&str; 5] = ["user:", "role:", "type:", "level:", "filetype:"];
 
 pub(super) fn read(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<String> {
@@ -62,7 +63,8 @@ fn is_label(value: &str) -> bool {
     matches!(value, "disable" | "nested") || LABELS.iter().any(named)
 }
 
-/// The Engine takes the text of a profile, never its path.
+/// Reads a seccomp profile and returns `seccomp=<JSON>`. The Engine accepts only a profile's content, not its
+/// path.
 fn profile(reader: &Reader<'_>, path: &str) -> Result<String, String> {
     const OPTION: &str = "seccomp=";
     let text = bounded::text(&reader.full_path(path), TEXT_BYTES_MAX - OPTION.len())

@@ -1,4 +1,4 @@
-//! One service: the keys that are about its container. Numbers, places and changes are in `deploy`.
+//! Reads the container-level keys of a service. Replicas, placement and update settings are read in `deploy`.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +74,7 @@ pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Pat
     Some(service)
 }
 
-/// A list as it is, a text split as a shell splits it.
+/// Reads a command. A list is used as is; a string is split by shell quoting rules.
 pub(super) fn command(reader: &mut Reader<'_>, s: &Section<'_, '_>, key: &str) -> Option<Vec<String>> {
     let (node, _) = s.at(key).filter(|(node, _)| !node.is_null())?;
     match &node.value {
@@ -83,7 +83,8 @@ pub(super) fn command(reader: &mut Reader<'_>, s: &Section<'_, '_>, key: &str) -
     }
 }
 
-/// An empty entrypoint takes the image's away; the Engine wants one empty word for that.
+/// Converts an empty entrypoint to `[""]`, which the Engine requires in order to clear the image's
+/// entrypoint.
 fn cleared(entrypoint: Vec<String>) -> Vec<String> {
     if entrypoint.is_empty() {
         vec![String::new()]
@@ -92,7 +93,7 @@ fn cleared(entrypoint: Vec<String>) -> Vec<String> {
     }
 }
 
-/// `hostname:` with `domainname:` behind it, which is how a host knows its whole name.
+/// Reads `hostname:` and appends `domainname:`, if set, to form the fully qualified name.
 fn hostname(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<String> {
     let hostname = reader.text(s, "hostname")?;
     Some(match reader.text(s, "domainname") {
@@ -207,7 +208,8 @@ fn health(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Option<HealthCheck> {
     })
 }
 
-/// The Engine ignores words after `NONE`, and passes further words after a `CMD-SHELL` line to the shell as arguments.
+/// Normalises a health check command to match the Engine, which ignores the arguments after `NONE` and passes
+/// extra arguments after a `CMD-SHELL` script to the shell.
 fn plain_test(mut words: Vec<String>) -> Vec<String> {
     match words.first().map(String::as_str) {
         Some("NONE") => words.truncate(1),

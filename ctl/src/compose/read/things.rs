@@ -1,4 +1,5 @@
-//! Countable things that each task needs for itself: `gpus:`, and `devices:` and `generic_resources:` of what is reserved.
+//! Reads requests for generic resources, such as GPUs, that each task uses exclusively: `gpus:`, and
+//! `devices:` and `generic_resources:` under `reservations:`.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use crate::compose::tree::Node;
 
 const GPU: &str = "gpu";
 
-/// What a driver of GPUs calls its abilities; a node lends all of them as `gpu`.
+/// GPU driver capabilities. Nodes advertise all of them as the resource kind `gpu`.
 const ABILITIES: [&str; 9] = [
     "nvidia",
     "nvidia-compute",
@@ -23,7 +24,7 @@ const ABILITIES: [&str; 9] = [
     "video",
 ];
 
-/// `devices:` and `generic_resources:` below `reservations:`.
+/// Reads `devices:` and `generic_resources:` under `reservations:`.
 pub(super) fn reserved(reader: &mut Reader<'_>, reservations: &Section<'_, '_>, wishes: &mut Wishes) {
     let devices = reader.items(reservations, "devices");
     for (index, item) in devices.iter().enumerate() {
@@ -36,7 +37,7 @@ pub(super) fn reserved(reader: &mut Reader<'_>, reservations: &Section<'_, '_>, 
     }
 }
 
-/// `gpus: all`, `gpus: 2`, or a list as that of `devices:`.
+/// Reads `gpus: all`, `gpus: 2`, or a list in the syntax of `devices:`.
 pub(super) fn gpus(reader: &mut Reader<'_>, service: &Section<'_, '_>, wishes: &mut Wishes) {
     let Some((node, path)) = service.at("gpus").filter(|(node, _)| !node.is_null()) else {
         return;
@@ -104,7 +105,8 @@ fn device(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, wishes: &mut Wis
     add(reader, (item, path), wishes, (kind, wish));
 }
 
-/// Of which kind the things are that can do this. Without a word it is about GPUs.
+/// Returns the resource kind that the capabilities imply, or `None` if they are ambiguous. An empty list
+/// means `gpu`.
 fn kind_of(capabilities: &[String]) -> Option<String> {
     let is_ability = |one: &String| ABILITIES.contains(&one.to_ascii_lowercase().as_str());
     let named = |one: &String| one.eq_ignore_ascii_case(GPU);
@@ -131,7 +133,7 @@ fn counted_kind(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, wishes: &m
     match (kind, count) {
         (Some(kind), Some(count)) => add(reader, (item, path), wishes, (kind, Wish::of(count.value))),
         (None, _) => reader.error(item.place, path, "expected kind:, such as gpu"),
-        // An absent value is told here, a wrong one was told already.
+        // `parsed` reports an invalid value, but not a missing one.
         (_, None) if spec.at("value").is_none() => {
             reader.error(item.place, path, "expected value:, how many");
         }
@@ -139,7 +141,8 @@ fn counted_kind(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, wishes: &m
     }
 }
 
-/// Each kind is asked for once: two numbers would be added by some readers and compared by others.
+/// Validates and records a request. A second request for the same kind is an error, because it is unclear
+/// whether the counts should be added or compared.
 fn add(
     reader: &mut Reader<'_>,
     (node, path): (&Node, Path<'_>),

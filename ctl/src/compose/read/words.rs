@@ -1,9 +1,9 @@
-//! A command line in one text, split into words the way a POSIX shell quotes, without running one.
+//! Splits a command line by POSIX shell quoting rules, without running a shell or expanding variables.
 
-/// The words of a text.
+/// Splits `text` into arguments.
 ///
 /// # Errors
-/// A quote is not closed, or the text ends with a backslash.
+/// If a quote is not closed or the text ends with a backslash.
 pub(super) fn split(text: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
