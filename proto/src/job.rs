@@ -1,5 +1,7 @@
-//! A job: a service whose tasks run to their end and are not needed any more. How far its newest iteration is.
-//! An iteration is a revision: each change of the template, also one that was forced, runs the whole job anew.
+//! Job status. A job is a service with tasks that run to completion.
+//!
+//! Each revision is one iteration of the job: any change to the template, including a forced update, runs the
+//! whole job again.
 
 use std::fmt;
 
@@ -9,32 +11,32 @@ use crate::id::RevisionId;
 use crate::reason::Reason;
 use crate::time::Timestamp;
 
-/// Where the newest iteration of a job stands.
+/// The status of a job's latest iteration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStatus {
-    /// The revision whose tasks it runs.
+    /// The revision that this iteration runs.
     pub iteration: RevisionId,
-    /// Where it stands.
+    /// The iteration's state.
     pub state: JobState,
-    /// Since when.
+    /// The time at which the iteration entered this state.
     pub since: Timestamp,
-    /// Why it failed.
+    /// The reason for the failure, if the iteration failed.
     pub reason: Option<Reason>,
 }
 
-/// Where an iteration stands.
+/// The state of a job iteration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobState {
-    /// Some of its tasks still have to end well, and may.
+    /// Some tasks have yet to succeed, and still can.
     Running,
-    /// All did.
+    /// All tasks succeeded.
     Complete,
-    /// Some did not and are not tried again; nothing else is left to do.
+    /// Some tasks failed and will not be retried, and no other work remains.
     Failed,
 }
 
 impl JobStatus {
-    /// An iteration that begins.
+    /// Returns the status of an iteration that starts at `now`.
     #[must_use]
     pub const fn begun(iteration: RevisionId, now: Timestamp) -> Self {
         Self {

@@ -1,13 +1,13 @@
 //! Compatibility levels.
 //!
-//! A level names a set of stored and transmitted fields. Release 0.1.0 is level 1, and everything added until the next
-//! release shares [`CURRENT`]. The cluster stores its level, and managers write only what that level contains, so that
-//! older managers can read every entry.
+//! A level names a set of stored and transmitted fields. Release 0.1.0 is level 1, and everything added until
+//! the next release shares [`CURRENT`]. The cluster stores its level, and managers write only the fields of
+//! that level, so that older managers can read every entry.
 //!
-//! To add a stored field, put it last in its struct with `#[serde(default)]` and list it in [`ADDITIONS`]. Its default must
-//! be `None`, `false`, zero or empty. To add a variant, put it last in its enum and list it. [`encode`] then omits the field
-//! at lower levels, and refuses a value that would be lost. The tests in `tests/compat` fail for any other change of a
-//! stored type.
+//! To add a stored field, put it last in its struct with `#[serde(default)]` and list it in [`ADDITIONS`].
+//! Its default must be `None`, `false`, zero or empty. To add a variant, put it last in its enum and list it.
+//! [`encode`] then omits the field at lower levels, and rejects a value that would be lost. The tests in
+//! `tests/compat` fail for any other change of a stored type.
 
 mod filter;
 
@@ -36,7 +36,7 @@ pub struct Addition {
     pub owner: &'static str,
     /// The name of the field or variant.
     pub member: &'static str,
-    /// What an operator would call it, for error messages.
+    /// The user-facing name of the feature, for error messages.
     pub feature: &'static str,
 }
 
@@ -82,13 +82,13 @@ pub const ADDITIONS: &[Addition] = &[
     added(2, "Volume", "relocation", "`shoal volume move`"),
 ];
 
-/// The level of a peer that sent `announced`, which is zero if it sent nothing.
+/// Returns a peer's level from the value that it `announced`, which is zero if it announced none.
 #[must_use]
 pub fn of_peer(announced: u32) -> u32 {
     announced.max(FIRST)
 }
 
-/// An addition that `value` uses and that `level` lacks.
+/// Returns an addition that `value` uses and that `level` lacks, if there is one.
 #[must_use]
 pub fn missing_at(level: u32, value: &impl Serialize) -> Option<&'static Addition> {
     if level >= CURRENT {
@@ -100,7 +100,7 @@ pub fn missing_at(level: u32, value: &impl Serialize) -> Option<&'static Additio
     }
 }
 
-/// The lowest level that can hold `value`.
+/// Returns the lowest level that can represent `value`.
 #[must_use]
 pub fn required(value: &impl Serialize) -> u32 {
     (FIRST..CURRENT)
@@ -108,7 +108,7 @@ pub fn required(value: &impl Serialize) -> u32 {
         .unwrap_or(CURRENT)
 }
 
-/// The error message for a `feature` that needs a higher level than the cluster has.
+/// Returns the error message for a `feature` that needs a higher level than the cluster has.
 #[must_use]
 pub fn upgrade_needed(feature: &str, level: u32) -> String {
     format!(

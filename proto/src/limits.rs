@@ -1,39 +1,42 @@
-//! Limits of single values and messages, by name. What is above is refused with the limit named, never cut.
+//! Size limits for values and messages. Input above a limit is rejected with an error that names the limit;
+//! it is never truncated.
 
-/// Longest name of a service, in bytes: it becomes a DNS label.
+/// Maximum length of a service name, in bytes. The name is used as a DNS label.
 pub const SERVICE_NAME_MAX: usize = 63;
-/// Longest name of a secret, config, network or stack, in bytes.
+/// Maximum length of a secret, config, network or stack name, in bytes.
 pub const NAME_MAX: usize = 128;
-/// Longest hostname, in bytes.
+/// Maximum length of a hostname, in bytes.
 pub const HOSTNAME_MAX: usize = 253;
-/// Entries of one map: labels, options, sysctls.
+/// Maximum number of entries in a map, such as labels, options or sysctls.
 pub const MAP_ENTRIES_MAX: usize = 512;
-/// Longest key of a map, in bytes.
+/// Maximum length of a map key, in bytes.
 pub const KEY_BYTES_MAX: usize = 1_024;
-/// Longest value of a map, in bytes.
+/// Maximum length of a map value, in bytes.
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
-/// Entries of one list: env, mounts, ports, secrets, tasks of a report, ….
+/// Maximum number of entries in a list, such as environment variables, mounts, ports, secrets or the tasks in
+/// a report.
 pub const LIST_ENTRIES_MAX: usize = 10_000;
-/// Entries of one kind in what a node is told about networks: nodes, networks, services, or tasks.
+/// Maximum number of entries of each kind (nodes, networks, services, tasks) in a network view message.
 pub const VIEW_ENTRIES_MAX: usize = 1_000_000;
-/// Longest single text, in bytes: one env entry, one argument.
+/// Maximum length of a single string, such as an environment variable or an argument, in bytes.
 pub const TEXT_BYTES_MAX: usize = 128 * 1024;
-/// Longest message for people that an agent may report, in bytes; agents cut theirs to it.
+/// Maximum length of an agent's human-readable status message, in bytes. Agents truncate messages before
+/// sending them.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024;
-/// Most tasks one service may ask for.
+/// Maximum number of replicas of a service.
 pub const REPLICAS_MAX: u64 = 100_000;
-/// Longest wait or window a spec may ask for: ten years in milliseconds.
+/// Maximum delay or window in a spec, in milliseconds: ten years.
 pub const DURATION_MS_MAX: u64 = 10 * 365 * 24 * 3_600 * 1_000;
-/// How long a one-use join token may be good, milliseconds.
+/// Allowed lifetime of a single-use join token, in milliseconds.
 pub const ONE_USE_TOKEN_MS: std::ops::RangeInclusive<u64> = 1_000..=30 * 24 * 3_600 * 1_000;
-/// Objects one transaction may write.
+/// Maximum number of objects written by one transaction.
 pub const TRANSACTION_OBJECTS_MAX: usize = 1_000;
-/// Largest gRPC message, in bytes.
+/// Maximum size of a gRPC message, in bytes.
 pub const CALL_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Largest message of an agent's session, in bytes: a complete set of assignments, or a full report. About 200,000 tasks
-/// fit into what a node is told of networks.
+/// Maximum size of a message in an agent session, such as a full assignment set or a full status report, in
+/// bytes. This fits a network view of about 200,000 tasks.
 pub const SESSION_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Largest piece of what goes through a pipe between an operator and a node, in bytes.
+/// Maximum size of one chunk of a stream between an operator and a node, in bytes.
 pub const PIECE_BYTES_MAX: usize = 64 * 1024;
-/// Largest log entry, in bytes.
+/// Maximum size of a Raft log entry, in bytes.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;

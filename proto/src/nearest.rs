@@ -1,6 +1,7 @@
-//! The word that was probably meant, among those that are known.
+//! Spelling suggestions ("did you mean") for mistyped names.
 
-/// The name that differs by at most two typing mistakes, the nearest first.
+/// Returns the known name closest to `key`, if it is within an edit distance of two. The limit is one for a
+/// key of fewer than four characters.
 pub fn nearest<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let allowed = if key.chars().count() < 4 { 1 } else { 2 };
     known
@@ -11,13 +12,14 @@ pub fn nearest<'a>(key: &str, known: impl Iterator<Item = &'a str>) -> Option<&'
         .map(|(_, name)| name)
 }
 
-/// What to add to a message: `; did you mean NAME?`, or nothing.
+/// Returns the suffix `; did you mean NAME?` for an error message, or an empty string if no name is close.
 #[must_use]
 pub fn hint<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> String {
     nearest(word, known).map_or_else(String::new, |near| format!("; did you mean {near}?"))
 }
 
-/// Typing mistakes between two words, swapped neighbours counting as one.
+/// Returns the edit distance between the first 40 characters of `a` and `b`. Swapping two adjacent characters
+/// counts as one edit.
 fn distance(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().take(40).collect(), b.chars().collect());
     let mut rows = vec![vec![0_usize; b.len() + 1]; a.len() + 1];

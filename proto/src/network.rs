@@ -1,4 +1,4 @@
-//! A network of the cluster: what was asked for, and which of its addresses are whose node's or rest.
+//! Cluster networks: the spec, the subnet, per-node address blocks and quarantined addresses.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -10,52 +10,52 @@ use crate::object::Meta;
 use crate::subnet::Subnet;
 use crate::time::Timestamp;
 
-/// Option of a network: its largest packet in bytes, where an operator wants it smaller than the tunnel's. Docker's own word.
+/// Docker's network option for the MTU, in bytes. Operators set it to use a smaller MTU than the tunnel's.
 pub const OPTION_MTU: &str = "com.docker.network.driver.mtu";
 
-/// Name of the network that every cluster has from its first moment: of tasks that are on no other, so that ports which
-/// are published lead to them and they have a way out. Nobody else may have it.
+/// The reserved name of the built-in network that every cluster has. Tasks without another network attach to
+/// it, so that they have a default route and can receive traffic on published ports.
 pub const INGRESS_NAME: &str = "ingress";
 
-/// Option of a task's interface on a network: its name in the container, such as `eth5`. Docker's.
+/// Docker's endpoint option for the interface name inside the container, such as `eth5`.
 pub const OPTION_INTERFACE: &str = "com.docker.network.endpoint.ifname";
 
-/// Id of that network, the same in every cluster.
+/// Returns the ID of the ingress network, which is the same in every cluster.
 #[must_use]
 pub fn ingress_network() -> NetworkId {
     NetworkId::new(Timestamp::ZERO, 1)
 }
 
-/// What an operator asks for.
+/// The user-supplied configuration of a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
-    /// Unique in the cluster, ignoring case.
+    /// The network's name. Unique in the cluster, ignoring case.
     pub name: String,
-    /// Labels.
+    /// User-defined labels.
     pub labels: BTreeMap<String, String>,
-    /// As written: `overlay` or `bridge`; both are networks of the cluster.
+    /// The driver as specified: `overlay` or `bridge`. Both create a cluster-wide network.
     pub driver: String,
-    /// Options of the driver, as written.
+    /// The driver options as specified.
     pub driver_options: BTreeMap<String, String>,
-    /// No way out.
+    /// Whether the network has no external connectivity.
     pub internal: bool,
-    /// Containers started by hand may join.
+    /// Whether standalone containers may attach.
     pub attachable: bool,
-    /// `10.1.0.0/24`; empty lets the cluster choose.
+    /// The requested subnet, such as `10.1.0.0/24`. If empty, the cluster allocates one.
     pub subnet: String,
-    /// An address of the subnet that nobody is given; empty: none.
+    /// An address in the subnet that is never allocated. May be empty.
     pub gateway: String,
-    /// Everybody on it has an IPv6 address as well, of the cluster's own prefix.
+    /// Whether every endpoint also gets an IPv6 address from the cluster's prefix.
     #[serde(default)]
     pub ipv6: bool,
 }
 
-/// Option of the driver that asks for encryption between the nodes, as Swarm's overlay driver takes it.
+/// The driver option that enables encryption between nodes, as in Swarm's overlay driver.
 pub const ENCRYPTED_OPTION: &str = "encrypted";
 
 impl NetworkSpec {
-    /// Whether its packets are to travel encrypted between the nodes: the option is there, whatever it says, unless that
-    /// is plainly no.
+    /// Returns whether traffic between nodes must be encrypted: the `encrypted` option is present and not
+    /// explicitly false.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         let option = self.driver_options.get(ENCRYPTED_OPTION);
@@ -63,70 +63,76 @@ impl NetworkSpec {
     }
 }
 
-/// Whether an option that is there means yes: whatever it says, unless that is plainly no.
+/// Returns whether an option's value enables it. Any value does, except `false`, `0`, `no` and `off`.
 #[must_use]
 pub fn is_yes(value: &str) -> bool {
     !matches!(value.to_ascii_lowercase().as_str(), "false" | "0" | "no" | "off")
 }
 
-/// A network as the cluster holds it. What was asked for and its subnet never change.
+/// A network in the cluster state. Its spec and subnet are immutable.
 ///
-/// The lower half of the subnet is for virtual IPs and tasks, the upper half for the nodes that carry the network.
+/// The lower half of the subnet holds virtual IPs and task addresses. The upper half is divided into blocks
+/// for the nodes that use the network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
-    /// Never used again.
+    /// The network's ID. Never reused.
     pub id: NetworkId,
-    /// Version and cause.
+    /// The version and the cause of the last change.
     pub meta: Meta,
-    /// The stack it belongs to.
+    /// The stack that owns the network, if any.
     pub stack: Option<StackId>,
-    /// What was asked for.
+    /// The user-supplied configuration.
     pub spec: NetworkSpec,
-    /// Its addresses; without any, its tasks get none.
+    /// The allocated subnet. Without one, tasks get no address on this network.
     #[serde(default)]
     pub subnet: Option<Subnet>,
-    /// What each node that carries it has of the upper half.
+    /// The block of each node that uses the network, from the upper half of the subnet.
     #[serde(default)]
     pub blocks: BTreeMap<NodeId, Block>,
-    /// Addresses that were given back by what is forgotten, oldest first; at most [`resting_max`] of them.
+    /// Quarantined addresses released by deleted objects, oldest first. Holds at most [`resting_max`]
+    /// entries.
     #[serde(default)]
     pub resting: Vec<Resting>,
 }
 
-/// A node's part of a network's addresses.
+/// The part of a network's subnet that is allocated to one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
-    /// Its first address is the node's gateway; the others are for containers started there by hand.
+    /// The block's addresses. The first is the node's gateway, and the rest are for standalone containers on
+    /// the node.
     pub subnet: Subnet,
-    /// Since when the node has carried no task of the network; none while it does.
+    /// The time since which the node has had no task on the network. `None` while it has one.
     pub idle_since: Option<Timestamp>,
 }
 
-/// An address that is not given again before a time.
+/// A released address that must not be reused yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resting {
-    /// Which.
+    /// The quarantined address.
     pub address: Ipv4Addr,
-    /// Until when.
+    /// The time at which the quarantine ends.
     pub until: Timestamp,
 }
 
-/// Addresses of a subnet that may rest at once: a quarter of those for tasks, so that resting never uses a network up.
+/// Returns the maximum number of quarantined addresses in a subnet. This is a quarter of the task addresses,
+/// so that quarantine cannot exhaust a network.
 #[must_use]
 pub const fn resting_max(subnet: Subnet) -> usize {
     (subnet.size() / 8) as usize
 }
 
-/// The network with the way out of whoever is on all of these: of those that are not internal one with IPv6 before one
-/// without, and then the first by name, as the Engine has it (libnetwork's order of a sandbox's endpoints). Published ports
-/// lead to a task on that one.
+/// Returns the network that provides the default route of a container attached to all of `networks`.
+/// Published ports reach the task on this network.
+///
+/// The choice follows the Engine (libnetwork's endpoint order in a sandbox): internal networks are skipped,
+/// networks with IPv6 come first, and the name breaks ties.
 pub fn way_out<'a>(networks: impl IntoIterator<Item = &'a Network>) -> Option<&'a Network> {
     let open = networks.into_iter().filter(|network| !network.spec.internal);
     open.min_by_key(|network| (!network.spec.ipv6, &network.spec.name))
 }
 
 impl Network {
-    /// A network as it is made: nobody is on it yet.
+    /// Creates a network with no subnet or allocations.
     #[must_use]
     pub fn new(id: NetworkId, stack: Option<StackId>, spec: NetworkSpec) -> Self {
         Self {
@@ -140,13 +146,14 @@ impl Network {
         }
     }
 
-    /// The address under which containers on this node reach it.
+    /// Returns the gateway address for containers on `node`, or `None` if the node has no block.
     #[must_use]
     pub fn gateway_of(&self, node: NodeId) -> Option<Ipv4Addr> {
         self.blocks.get(&node).map(|block| block.subnet.first())
     }
 
-    /// What of it concerns one node: without the other nodes' blocks and the resting addresses.
+    /// Returns the part of the network that `node` needs. Omits other nodes' blocks, the idle time and the
+    /// quarantined addresses.
     #[must_use]
     pub fn seen_from(&self, node: NodeId) -> Self {
         let own = self.blocks.get(&node).map(|block| {
@@ -162,7 +169,8 @@ impl Network {
         }
     }
 
-    /// Whether both ask the same of a node, whatever was counted since.
+    /// Returns whether both networks require the same configuration on a node. Ignores metadata and
+    /// quarantined addresses.
     #[must_use]
     pub fn asks_the_same(&self, other: &Self) -> bool {
         (self.id, self.stack, self.subnet) == (other.id, other.stack, other.subnet)

@@ -1,4 +1,5 @@
-//! A node: one host's membership in the cluster. The plan is the managers', the status is the node's own.
+//! Nodes. A node is a host's membership in the cluster. Managers write its plan; its status comes from the
+//! agent's reports and heartbeats.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,153 +19,155 @@ use crate::subnet::Subnet;
 use crate::time::Timestamp;
 use crate::tunnel_key::TunnelKey;
 
-/// One row of `node ls`.
+/// A member host of the cluster, as listed by `node ls`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Never used again after removal.
+    /// The node's ID. Never reused, even after removal.
     pub id: NodeId,
-    /// Version of the plan half.
+    /// The plan's metadata. The status has its own version.
     pub meta: Meta,
-    /// Written by the API and the leader.
+    /// The desired configuration, written by the API and the leader.
     pub plan: NodePlan,
-    /// Written for the node's agent, merged by rule.
+    /// The observed state. Updates from the agent are merged into it.
     pub status: NodeStatus,
 }
 
-/// What operators and managers decided about a node.
+/// The node configuration set by operators and managers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodePlan {
-    /// What the operator wants it to be.
+    /// The role requested by the operator.
     pub desired_role: Role,
-    /// `Manager` exactly while the host's manager is a member of Raft.
+    /// The current role. It is `Manager` if and only if the host's manager is a Raft member.
     pub role: Role,
-    /// Whether it takes tasks.
+    /// Whether the node accepts tasks.
     pub availability: Availability,
-    /// `node.labels.*`.
+    /// The labels that constraints match as `node.labels.*`.
     pub labels: BTreeMap<String, String>,
-    /// Its place in Raft, where it has one.
+    /// The node's Raft membership, if it is a manager.
     pub manager: Option<ManagerMembership>,
-    /// Public keys it may speak with: SHA-256 of the subject public key info.
+    /// The public keys with which the node may authenticate, as SHA-256 digests of the SubjectPublicKeyInfo.
     pub keys: NodeKeys,
-    /// Set while `node rm` drains it: when that was asked.
+    /// The time of the `node rm` request. Set while the node drains before its removal.
     pub removing_since: Option<Timestamp>,
-    /// Its number in the overlay, given once by the leader; none for a moment after it joined.
+    /// The node's overlay number, assigned once by the leader. Briefly `None` after the node joins.
     #[serde(default)]
     pub overlay: Option<OverlayNumber>,
-    /// What of it the scheduler leaves to whatever else runs on the host.
+    /// The resources that the scheduler leaves free for other processes on the host.
     #[serde(default)]
     pub reserved: Resources,
 }
 
-/// The recorded public keys of a node's daemons.
+/// The recorded public key digests of a node's daemons.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeKeys {
-    /// The agent's.
+    /// The agent's key.
     pub agent: Option<Digest>,
-    /// The manager's.
+    /// The manager's key.
     pub manager: Option<Digest>,
-    /// Digest of the roots that the agent holds; none where it never said. Known to managers only.
+    /// The digest of the root certificates that the agent holds, or `None` if it never reported them. Not
+    /// exposed by the API.
     #[serde(default)]
     pub agent_roots: Option<Digest>,
-    /// The same of the manager.
+    /// The digest of the root certificates that the manager holds. Not exposed by the API.
     #[serde(default)]
     pub manager_roots: Option<Digest>,
-    /// The key that the manager is changing to: both count until it renews by this one. Known to managers only.
+    /// The key to which the manager is rotating. Both keys are accepted until the manager renews with this
+    /// one. Not exposed by the API.
     #[serde(default)]
     pub manager_next: Option<Digest>,
 }
 
-/// A manager's place in Raft.
+/// A manager's membership in the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManagerMembership {
-    /// Never used again.
+    /// The Raft node ID. Never reused.
     pub raft_id: u64,
-    /// `host:port` where the other managers and agents reach it.
+    /// The `host:port` at which other managers and agents reach the manager.
     pub addr: String,
 }
 
-/// What the operator wants a node to be.
+/// The role of a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
     /// Runs tasks only.
     #[default]
     Worker,
-    /// Keeps the state, too.
+    /// Also replicates the cluster state.
     Manager,
 }
 
-/// What an operator allows on a node.
+/// The operator's setting for scheduling tasks on a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Availability {
-    /// Takes tasks.
+    /// The node accepts new tasks.
     #[default]
     Active,
-    /// Keeps its tasks, takes no new ones.
+    /// The node keeps its tasks but accepts no new ones.
     Pause,
-    /// Its tasks move elsewhere.
+    /// The node's tasks are moved to other nodes.
     Drain,
 }
 
-/// What is known of a node from its own reports and its heartbeats.
+/// The observed state of a node, from its reports and heartbeats.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Counts the changes of this half.
+    /// The status version, incremented on every status change.
     pub version: u64,
-    /// Ready or not.
+    /// Whether the node can run tasks.
     pub state: NodeState,
-    /// Since when.
+    /// The time at which the node entered this state.
     pub since: Timestamp,
-    /// Why, where there is a why.
+    /// The reason for the state, if there is one.
     pub reason: Option<Reason>,
-    /// Counts the node's sessions; a report of an older one is ignored.
+    /// The session counter. Reports from an earlier session are ignored.
     pub epoch: u64,
-    /// Changes with every boot of the host.
+    /// An ID that changes on every boot of the host.
     pub boot_id: String,
-    /// Address the manager saw it from or it advertises.
+    /// The node's advertised address, or the source address that the manager observed.
     pub addr: Option<IpAddr>,
-    /// What the host is; none before the first session of its agent.
+    /// The host's description. `None` before the agent's first session.
     pub description: Option<NodeDescription>,
 }
 
-/// Why a node is down and its tasks stop, when its host shuts down in order.
+/// The reason recorded for a down node and its stopped tasks when the host shuts down gracefully.
 pub const HOST_SHUTDOWN: &str = "the host is shutting down";
 
-/// Routes that a node reports: an agent that has more reports the widest.
+/// Maximum number of routes that a node reports. An agent with more reports those with the shortest prefixes.
 pub const ROUTES_MAX: usize = 1_000;
 
-/// IPv6 addresses that a node reports: an agent that has more reports the first.
+/// Maximum number of IPv6 addresses that a node reports. An agent with more reports the first ones.
 pub const ADDRESSES_MAX: usize = 32;
 
 /// Whether a node can run tasks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum NodeState {
-    /// Its agent has not spoken yet.
+    /// The agent has not connected yet.
     #[default]
     Unknown,
-    /// Its heartbeats come and its Engine answers.
+    /// Heartbeats arrive and the Engine responds.
     Ready,
-    /// No heartbeat within the limit.
+    /// The heartbeat timed out.
     Down,
-    /// Its agent lives, its Engine has been silent for longer than the grace.
+    /// The agent is alive, but the Engine has been unresponsive for longer than the grace period.
     EngineDown,
 }
 
-/// What a host is, as its agent reports it.
+/// The properties of a host, as reported by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeDescription {
     /// The host's name.
     pub hostname: String,
-    /// `linux`.
+    /// The operating system, such as `linux`.
     pub os: String,
-    /// `x86_64`, `aarch64`, …
+    /// The CPU architecture, such as `x86_64` or `aarch64`.
     pub arch: String,
-    /// SHA-256 of the machine-id, so that a clone is noticed and the id itself is not spread.
+    /// The SHA-256 digest of the machine ID. It detects cloned hosts without disclosing the ID.
     pub machine: Digest,
-    /// What it has.
+    /// The host's total capacity.
     pub resources: Resources,
     /// The Engine's version, such as `20.10.24`.
     pub engine_version: String,
-    /// `engine.labels.*`.
+    /// The labels that constraints match as `engine.labels.*`.
     pub engine_labels: BTreeMap<String, String>,
     /// Log drivers, volume drivers and network drivers as `kind/name`.
     pub plugins: Vec<String>,
@@ -172,34 +175,37 @@ pub struct NodeDescription {
     pub agent_version: String,
     /// Whether the Engine keeps containers running while it restarts.
     pub live_restore: bool,
-    /// Whether a `shoal-manager` without state waits on this host, so that the node can be promoted.
+    /// Whether an uninitialized `shoal-manager` runs on the host, so that the node can be promoted.
     pub manager_waits: bool,
-    /// Where the host itself sends packets, the cluster's own routes left out; at most [`ROUTES_MAX`].
+    /// The destinations in the host's routing table, excluding the cluster's own routes. At most
+    /// [`ROUTES_MAX`].
     #[serde(default)]
     pub routes: Vec<Subnet>,
-    /// With what it seals what it sends on encrypted networks; none while it has no part in any.
+    /// The node's WireGuard public key. `None` while the node uses no encrypted network.
     #[serde(default)]
     pub tunnel_key: Option<TunnelKey>,
-    /// Its own IPv6 addresses, from which its programs call; at most [`ADDRESSES_MAX`]. None where it has no IPv6.
+    /// The host's IPv6 addresses, which its processes use as source addresses. At most [`ADDRESSES_MAX`].
+    /// `None` if the host has no IPv6.
     #[serde(default)]
     pub ipv6: Option<BTreeSet<Ipv6Addr>>,
-    /// Countable things that it lends to tasks; none while that is not known: then nothing is given out, and whoever has
-    /// something keeps it.
+    /// The generic resources that the node advertises. `None` while they are unknown: existing allocations
+    /// then remain, and no new ones are made.
     #[serde(default)]
     pub generic: Option<Things>,
     /// The newest level that the agent supports. It is zero for a 0.1.0 agent, and while the cluster is at level 1.
     #[serde(default)]
     pub level: u32,
-    /// Problems of the node's network that its agent cannot repair. Its tasks may be unreachable.
+    /// Network problems that the agent cannot repair. The node's tasks may be unreachable.
     #[serde(default)]
     pub network_problems: Vec<String>,
-    /// A directory of the agent or the Engine whose file system is full. The node gets no new tasks meanwhile.
+    /// A directory of the agent or the Engine that is on a full file system. The node gets no new tasks while
+    /// this is set.
     #[serde(default)]
     pub full_disk: Option<String>,
 }
 
 impl NodeDescription {
-    /// The part of the description that a cluster at `level` can store.
+    /// Removes the fields that a cluster at `level` cannot store.
     #[must_use]
     pub fn for_level(mut self, level: u32) -> Self {
         if level < 2 {
@@ -212,13 +218,13 @@ impl NodeDescription {
 }
 
 impl Node {
-    /// The directory whose file system is full, if the agent reports one.
+    /// Returns the directory that the agent reports as being on a full file system, if any.
     #[must_use]
     pub fn full_disk(&self) -> Option<&str> {
         self.status.description.as_ref()?.full_disk.as_deref()
     }
 
-    /// The hostname, or the id while the agent has not spoken.
+    /// Returns the hostname, or the node ID if the agent has not reported yet.
     #[must_use]
     pub fn name(&self) -> Cow<'_, str> {
         match &self.status.description {

@@ -1,4 +1,4 @@
-//! What every stored object has in common.
+//! The metadata common to all objects in the cluster state, and the list of object kinds.
 
 use std::sync::Arc;
 
@@ -6,46 +6,47 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::Timestamp;
 
-/// Kept with every object by the state itself; a proposer knows what its own version will be.
+/// An object's metadata. The state machine maintains it, and a proposer can predict the version that its
+/// write will get.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
-    /// Counts this object's accepted changes, from 1.
+    /// The number of committed changes to the object, starting at 1.
     pub version: u64,
-    /// Raft index of the last accepted change.
+    /// The Raft index of the last committed change.
     pub changed_at: u64,
-    /// When the object was made, in cluster time.
+    /// The creation time, in cluster time.
     pub created_at: Timestamp,
-    /// When it last changed, in cluster time.
+    /// The time of the last change, in cluster time.
     pub updated_at: Timestamp,
-    /// Who caused the last change, and how. Shared by all objects that changed with it, for there are very many.
+    /// The cause of the last change. Objects that changed together share it to save memory.
     pub cause: Arc<Cause>,
 }
 
-/// Who caused a change, and how, for the operator who asks later.
+/// The audit record of a change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Cause {
-    /// Who asked.
+    /// The initiator of the change.
     pub actor: Actor,
-    /// What was done, in the words of the command line: `service update web`.
+    /// The operation, in command-line form: `service update web`.
     pub action: String,
 }
 
-/// Who asked for a change.
+/// The initiator of a change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Actor {
-    /// The leader, following what was asked earlier.
+    /// The leader, reconciling an earlier request.
     #[default]
     Leader,
-    /// An operator, by the name in the certificate, or `local` on the manager's own socket.
+    /// An operator, identified by the name in its certificate, or by `local` on the manager's Unix socket.
     Operator(String),
-    /// A node, speaking of itself.
+    /// A node, acting on its own behalf.
     Node(crate::id::NodeId),
 }
 
-/// The kinds of objects the state holds.
+/// The kind of an object in the cluster state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Kind {
-    /// The one cluster.
+    /// The cluster singleton.
     Cluster,
     /// A node.
     Node,

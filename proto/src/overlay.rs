@@ -1,5 +1,7 @@
-//! A node's number in the overlay, and what follows from it alone: its address there and the MAC of its end of the
-//! tunnel. Who gets which number is the managers' to decide.
+//! Overlay network constants and node numbers.
+//!
+//! The managers assign each node a number. The node's overlay IP addresses and the MAC address of its VXLAN
+//! device are derived from that number.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -8,45 +10,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::subnet::Subnet;
 
-/// Largest number: it fits into fifteen bits, which is what packets are marked with.
+/// The highest overlay number. Numbers are used in packet marks, where they have 15 bits.
 pub const OVERLAY_NUMBER_MAX: u16 = 0x7fff;
 
-/// VXLAN network identifier of the nodes' tunnel.
+/// The VXLAN network identifier (VNI) of the unencrypted tunnel between nodes.
 pub const OVERLAY_IDENTIFIER: u32 = 4_097;
 
-/// UDP port of the nodes' tunnel: neither VXLAN's own nor the one beside it, which Swarm and others use.
+/// The UDP port of the unencrypted tunnel. It avoids the standard VXLAN port (4789) and the next one, which
+/// Swarm and other software use.
 pub const OVERLAY_PORT: u16 = 4_788;
 
-/// VXLAN network identifier of the tunnel for encrypted networks, which runs inside of WireGuard.
+/// The VNI of the tunnel for encrypted networks, which runs inside WireGuard.
 pub const SEALED_IDENTIFIER: u32 = 4_098;
 
-/// UDP port of that tunnel: no packet of it leaves a host but inside of WireGuard.
+/// The UDP port of the tunnel for encrypted networks. Its packets leave a host only inside WireGuard.
 pub const SEALED_PORT: u16 = 4_786;
 
-/// UDP port on which nodes speak WireGuard to each other.
+/// The UDP port for WireGuard traffic between nodes.
 pub const WIREGUARD_PORT: u16 = 4_787;
 
-/// Longest prefix of an overlay subnet that has an upper half for every number.
+/// The maximum prefix length of an overlay subnet that has an address for every overlay number in its upper
+/// half.
 pub const SEALED_PREFIX_MAX: u8 = 16;
 
-/// How the names of all devices of the cluster on a host begin, bridges made by the Engine among them.
+/// The name prefix of all the cluster's network devices on a host, including bridges that the Engine creates.
 pub const DEVICE_PREFIX: &str = "shl";
 
-/// Counts from 1 to [`OVERLAY_NUMBER_MAX`]; of one node while it is a member, and of no other.
+/// A node's number in the overlay, from 1 to [`OVERLAY_NUMBER_MAX`]. It is unique among current members and
+/// fixed for as long as the node is a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]
 pub struct OverlayNumber(u16);
 
-/// Not a number of the overlay.
+/// An overlay number that is out of range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0} is not a number of the overlay: 1 to {OVERLAY_NUMBER_MAX}")]
 pub struct InvalidOverlayNumber(pub u32);
 
 impl OverlayNumber {
-    /// A number of the overlay.
+    /// Validates an overlay number.
     ///
     /// # Errors
-    /// When it is out of range.
+    /// Fails if the number is out of range.
     pub fn new(number: u16) -> Result<Self, InvalidOverlayNumber> {
         match number {
             1..=OVERLAY_NUMBER_MAX => Ok(Self(number)),
@@ -54,21 +59,25 @@ impl OverlayNumber {
         }
     }
 
-    /// The number itself.
+    /// Returns the number as an integer.
     #[must_use]
     pub const fn get(self) -> u16 {
         self.0
     }
 
-    /// The node's address in the cluster's overlay subnet; none where that is too small for this number.
+    /// Returns the node's address in the overlay subnet, or `None` if the subnet is too small for this
+    /// number.
     #[must_use]
     pub fn address_in(self, subnet: Subnet) -> Option<Ipv4Addr> {
         let address = subnet.nth(self.0.into())?;
         (address != subnet.last()).then_some(address)
     }
 
-    /// The node's address inside of WireGuard: as far into the upper half of the subnet as its other one is into the
-    /// lower; none where the subnet is longer than [`SEALED_PREFIX_MAX`], so that no two numbers ever share an address.
+    /// Returns the node's address inside WireGuard. It has the same offset in the upper half of the subnet as
+    /// the node's unencrypted address has in the lower half.
+    ///
+    /// Returns `None` if the prefix is longer than [`SEALED_PREFIX_MAX`], because the addresses of two nodes
+    /// could then collide.
     #[must_use]
     pub fn sealed_address_in(self, subnet: Subnet) -> Option<Ipv4Addr> {
         if subnet.prefix() > SEALED_PREFIX_MAX {
@@ -77,7 +86,8 @@ impl OverlayNumber {
         subnet.nth(subnet.size() / 2 + u64::from(self.0))
     }
 
-    /// The MAC of the node's end of the tunnel: locally administered, equal wherever it is computed.
+    /// Returns the locally administered MAC address of the node's VXLAN device. Every node derives the same
+    /// value.
     #[must_use]
     pub const fn mac(self) -> [u8; 6] {
         let [high, low] = self.0.to_be_bytes();

@@ -1,10 +1,12 @@
-//! Swarm's placeholders in the texts of a spec, such as `{{.Node.Hostname}}`. Where they stand is known everywhere, what
-//! they stand for on the node alone. Go's templates are not rebuilt: braces that ask for nothing of ours belong to the
-//! task, as `{{range .}}` in the environment of a program that has templates of its own.
+//! Parser for Swarm-style placeholders in spec strings, such as `{{.Node.Hostname}}`.
+//!
+//! Any component can parse and validate placeholders; only the agent has the values to render them. This is
+//! not a Go template engine. Expressions outside `.Service`, `.Node` and `.Task` pass through unchanged, so
+//! an environment variable can hold `{{range .}}` for a program with its own templates.
 
 use crate::nearest::hint;
 
-/// What there is to ask for, beside the service's labels.
+/// The supported placeholders, in addition to service labels.
 pub const PLACEHOLDERS: [&str; 9] = [
     ".Service.ID",
     ".Service.Name",
@@ -16,28 +18,28 @@ pub const PLACEHOLDERS: [&str; 9] = [
     ".Task.Name",
     ".Task.Slot",
 ];
-/// Whatever begins with one of them is meant for us.
+/// An expression that starts with one of these must be a supported placeholder.
 const OURS: [&str; 3] = [".Service", ".Node", ".Task"];
 const LABELS: &str = ".Service.Labels";
 
-/// A part of a text.
+/// A segment of a parsed string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Piece<'a> {
-    /// Stays as it is.
+    /// Literal text.
     Text(&'a str),
     /// One of [`PLACEHOLDERS`].
     Value(&'a str),
-    /// The service's label of this name.
+    /// The value of the service label with this key.
     Label(&'a str),
 }
 
-/// A placeholder that asks us for something we do not have.
+/// An unsupported placeholder under `.Service`, `.Node` or `.Task`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unknown placeholder {{{{{name}}}}}{more}")]
 pub struct UnknownPlaceholder {
-    /// What stands between the braces.
+    /// The expression between the braces.
     pub name: String,
-    /// What was probably meant, or all that there is, ready to follow.
+    /// The suffix of the error message: a spelling suggestion, or the list of supported placeholders.
     pub more: String,
 }
 
@@ -52,10 +54,10 @@ impl UnknownPlaceholder {
     }
 }
 
-/// The parts of a text, in order.
+/// Splits a string into literal text and placeholders, in order.
 ///
 /// # Errors
-/// When it asks for something of the service, the node or the task that there is not.
+/// Fails on an unsupported placeholder under `.Service`, `.Node` or `.Task`.
 pub fn pieces(text: &str) -> Result<Vec<Piece<'_>>, UnknownPlaceholder> {
     let mut out = Vec::new();
     let mut rest = text;
@@ -69,18 +71,19 @@ pub fn pieces(text: &str) -> Result<Vec<Piece<'_>>, UnknownPlaceholder> {
     Ok(out)
 }
 
-/// What stands before the next braces, between them, and after them.
+/// Splits `text` at the next `{{…}}` into the text before, between and after the braces.
 fn next(text: &str) -> Option<(&str, &str, &str)> {
     let (before, inside) = text.split_once("{{")?;
     let (name, after) = inside.split_once("}}")?;
     Some((before, name, after))
 }
 
-/// None for what is not ours.
+/// Parses the expression between two braces. Returns `None` if it is not a Shoal placeholder and must pass
+/// through.
 fn piece(between: &str) -> Result<Option<Piece<'_>>, UnknownPlaceholder> {
-    // `{{-` and `-}}` trim in Go; nothing stands around a placeholder that would need it here.
+    // Go's `{{-` and `-}}` trim adjacent whitespace. The markers are accepted here, but have no effect.
     let name = between.trim_start_matches('-').trim_end_matches('-').trim();
-    // Swarm's way to say braces: {{"{{"}}.
+    // A string literal is Swarm's escape for braces: `{{"{{"}}`.
     if let Some(text) = name.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
         return Ok(Some(Piece::Text(text)));
     }
@@ -101,7 +104,7 @@ fn piece(between: &str) -> Result<Option<Piece<'_>>, UnknownPlaceholder> {
     Ok(None)
 }
 
-/// The key in `.Service.Labels.key` or `index .Service.Labels "key"`.
+/// Returns the key in `.Service.Labels.key` or `index .Service.Labels "key"`.
 fn label(name: &str) -> Option<&str> {
     if let Some(key) = name.strip_prefix(LABELS).and_then(|rest| rest.strip_prefix('.')) {
         return Some(key);

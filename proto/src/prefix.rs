@@ -1,5 +1,7 @@
-//! The IPv6 addresses of a cluster: a /96 of its own, in which every IPv4 address of the cluster has its place. So
-//! whatever has an IPv4 address has one IPv6 address too, and nobody has to give it out or remember it.
+//! The cluster's IPv6 prefix.
+//!
+//! Each cluster has a /96, and every IPv6 address is that prefix followed by an IPv4 address. IPv6 addresses
+//! are therefore derived, and need no allocation or storage.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -11,24 +13,25 @@ use sha2::{Digest as _, Sha256};
 use crate::id::ClusterId;
 use crate::subnet::Subnet;
 
-/// Bits that all IPv6 addresses of a cluster share.
+/// The length of a cluster's IPv6 prefix, in bits.
 pub const PREFIX_BITS: u8 = 96;
 
-/// Bits of it that name the cluster: those behind the eight that say "unique local" (RFC 4193).
+/// The length of the global ID, which follows the first byte of a unique local address (RFC 4193).
 const GLOBAL_ID_BYTES: usize = 5;
 
-/// The addresses that share their first 96 bits; the last 32 are an IPv4 address.
+/// An IPv6 /96 prefix. The last 32 bits of each address embed an IPv4 address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Prefix([u8; 12]);
 
-/// Not a prefix.
+/// A string that is not an IPv6 /96 prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an IPv6 prefix of a cluster: expected one such as fd12:3456:789a::/96")]
 pub struct InvalidPrefix(String);
 
 impl Prefix {
-    /// A cluster's own: unique local addresses (RFC 4193) whose 40 bits of global id follow from the cluster's id.
+    /// Returns a cluster's prefix: a unique local prefix (RFC 4193) with a 40-bit global ID derived from the
+    /// cluster ID.
     #[must_use]
     pub fn of_cluster(cluster: ClusterId) -> Self {
         let digest = Sha256::digest(format!("shoal ipv6 {cluster}"));
@@ -38,7 +41,7 @@ impl Prefix {
         Self(bytes)
     }
 
-    /// The IPv6 address beside an IPv4 address.
+    /// Returns the IPv6 address that embeds an IPv4 address.
     #[must_use]
     pub fn address(self, of: Ipv4Addr) -> Ipv6Addr {
         let mut bytes = [0; 16];
@@ -47,7 +50,7 @@ impl Prefix {
         bytes.into()
     }
 
-    /// The IPv4 address beside an IPv6 address; none where that is outside.
+    /// Returns the IPv4 address embedded in `address`, or `None` if `address` is outside the prefix.
     #[must_use]
     pub fn beside(self, address: Ipv6Addr) -> Option<Ipv4Addr> {
         let [.., a, b, c, d] = address.octets();
@@ -55,7 +58,7 @@ impl Prefix {
         (self.address(of) == address).then_some(of)
     }
 
-    /// The IPv6 addresses beside those of a subnet: the first of them, and how many bits they share.
+    /// Returns the IPv6 range that corresponds to an IPv4 subnet, as its first address and prefix length.
     #[must_use]
     pub fn range(self, of: Subnet) -> (Ipv6Addr, u8) {
         (self.address(of.first()), PREFIX_BITS + of.prefix())

@@ -1,74 +1,74 @@
-//! How one node reaches another, as its agent's probes found it, and what follows from it. Values; who asks and who tells
-//! lies elsewhere.
+//! Results of the connectivity probes between nodes, and the diagnosis derived from them. The agent sends the
+//! probes; this module holds only the data types.
 
 use crate::id::NodeId;
 
-/// UDP port on which agents answer each other's probes, on the host's address and on that in the overlay.
+/// The UDP port on which agents respond to probes, on both the host address and the overlay address.
 pub const PROBE_PORT: u16 = 4_603;
 
-/// A way to a node.
+/// A network path on which a peer is probed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Way {
-    /// Its host's address, outside of the overlay.
+    /// The peer's host address, outside the overlay.
     Host,
-    /// Its overlay address, with a small packet.
+    /// The peer's overlay address, with a small packet.
     Overlay,
-    /// Its overlay address, with the largest packet that the tunnel takes.
+    /// The peer's overlay address, with a packet of the tunnel's full MTU.
     OverlayFull,
-    /// Its address inside of WireGuard, with the largest packet that fits: the way of encrypted networks.
+    /// The peer's address inside WireGuard, with a full-size packet. Encrypted networks use this path.
     Sealed,
 }
 
-/// What became of the last questions on one way.
+/// Statistics of the recent probes on one path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Answers {
-    /// Questions whose answer came or is late.
+    /// The number of probes that got a reply or timed out.
     pub asked: u32,
-    /// Answers.
+    /// The number of replies.
     pub answered: u32,
-    /// Newest questions that have no answer.
+    /// The number of consecutive most recent probes without a reply.
     pub lost_in_a_row: u32,
-    /// Median time to the answer, microseconds.
+    /// The median round-trip time, in microseconds.
     pub median_us: Option<u64>,
 }
 
-/// How a node is reached.
+/// The probe results for one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reach {
-    /// Which.
+    /// The probed peer.
     pub node: NodeId,
-    /// Outside of the overlay.
+    /// Probes to the host address, outside the overlay.
     pub host: Answers,
-    /// Small packets.
+    /// Small probes over the overlay.
     pub overlay: Answers,
-    /// Full packets.
+    /// Full-size probes over the overlay.
     pub overlay_full: Answers,
-    /// Full packets inside of WireGuard; nothing is asked unless encrypted networks concern both.
+    /// Full-size probes over WireGuard. Sent only if both nodes use encrypted networks.
     pub sealed: Answers,
 }
 
-/// What is wrong between two nodes.
+/// A connectivity problem between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Trouble {
-    /// The host itself does not answer.
+    /// The peer is unreachable on both its host address and its overlay address.
     Host,
-    /// The host answers, the overlay does not.
+    /// The host address responds, but the overlay address does not.
     Tunnel,
-    /// Small packets pass, full ones do not.
+    /// Small packets arrive, but full-size packets do not.
     Mtu,
-    /// All is well but for encrypted networks.
+    /// Only the WireGuard path for encrypted networks is down.
     Sealed,
     /// Some packets are lost.
     Loss,
 }
 
-/// Newest questions without an answer after which a way counts as broken.
+/// The number of consecutive lost probes after which a path counts as down.
 const BROKEN_AFTER: u32 = 3;
-/// Lost of a hundred from which it is said.
+/// The minimum packet loss that is reported, in percent.
 const LOSS_PERCENT: u32 = 10;
 
 impl Reach {
-    /// A node nothing is known about yet.
+    /// Returns empty results for a peer that has not been probed yet.
     #[must_use]
     pub fn unknown(node: NodeId) -> Self {
         Self {
@@ -80,7 +80,7 @@ impl Reach {
         }
     }
 
-    /// The answers on one way.
+    /// Returns the statistics of one path.
     pub fn answers_mut(&mut self, way: Way) -> &mut Answers {
         match way {
             Way::Host => &mut self.host,
@@ -90,7 +90,7 @@ impl Reach {
         }
     }
 
-    /// What is wrong, the worst only; none when nothing is, or too little is known.
+    /// Returns the most severe problem, or `None` if there is none or there are too few probes to decide.
     #[must_use]
     pub fn trouble(&self) -> Option<Trouble> {
         if self.overlay.is_broken() {
@@ -111,7 +111,7 @@ impl Reach {
 }
 
 impl Answers {
-    /// Lost of a hundred.
+    /// Returns the packet loss, in percent.
     #[must_use]
     pub fn loss_percent(&self) -> u32 {
         let lost = self.asked.saturating_sub(self.answered);

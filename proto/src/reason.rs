@@ -1,4 +1,4 @@
-//! Why something was decided, as data: stored on the object and shown to the operator.
+//! Structured reasons for decisions. They are stored on the affected object and shown to operators.
 
 use std::fmt;
 
@@ -7,14 +7,15 @@ use serde::{Deserialize, Serialize};
 use crate::dependency::Condition;
 use crate::id::{NodeId, TaskId};
 
-/// Why a task waits, was replaced, or why an update paused.
+/// The reason why a task is pending, stopped or replaced, or why an update is paused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
-    /// No node can take the task: per obstacle, how many nodes it concerns, most first.
+    /// No node can run the task. Lists each obstacle with the number of nodes it excludes, highest count
+    /// first.
     NoSuitableNode(Vec<(Obstacle, u32)>),
-    /// Waits out the restart policy's delay.
+    /// The task is waiting for the restart delay to elapse.
     RestartDelay {
-        /// How long in all.
+        /// The total delay, in milliseconds.
         delay_ms: u64,
     },
     /// The restart policy allows no further attempt.
@@ -24,13 +25,13 @@ pub enum Reason {
         /// Attempts allowed.
         max_attempts: u64,
     },
-    /// The restart policy's condition does not ask for another task.
+    /// The restart policy's condition does not call for a restart.
     ConditionMet,
-    /// The task before ended by itself.
+    /// The previous task exited on its own.
     TaskEnded {
-        /// Its exit code where it had one.
+        /// The exit code, if there was one.
         exit_code: Option<i64>,
-        /// The Engine's or the agent's words.
+        /// The message from the Engine or the agent.
         message: String,
     },
     /// The task's node is down.
@@ -39,154 +40,154 @@ pub enum Reason {
     NodeRemoved(NodeId),
     /// The task's node is drained.
     NodeDrained(NodeId),
-    /// An operator asked for an even load: the task moves to this node.
+    /// The task is moving to this node because an operator requested a rebalance.
     Rebalanced(NodeId),
-    /// The node no longer meets the service's constraints. In a box, for every reason has room for the largest.
+    /// The node no longer meets the service's constraints. The obstacle is boxed to keep the enum small.
     NodeUnsuitable(NodeId, Box<Obstacle>),
-    /// The host was rebooted and containers do not outlive that.
+    /// The host rebooted, which stopped its containers.
     HostRebooted,
     /// The Engine restarted without live-restore.
     EngineRestarted,
-    /// The container was removed by hand.
+    /// The container was removed manually.
     ContainerGone,
-    /// A newer revision replaces it.
+    /// A newer revision replaces the task.
     Updated,
-    /// The operator asked for fewer replicas.
+    /// The service was scaled down.
     ScaledDown,
     /// The service was removed.
     ServiceRemoved,
     /// Another task fills the slot.
     Superseded(TaskId),
-    /// More slots failed than the update accepts.
+    /// More slots failed than the update policy tolerates.
     TooManyFailures {
-        /// Slots that failed.
+        /// The number of failed slots.
         failed: u64,
-        /// Slots in all.
+        /// The total number of slots.
         total: u64,
-        /// What the last one said.
+        /// The message of the most recent failure.
         last: String,
     },
-    /// An operator paused or ended it.
+    /// An operator paused or aborted the operation.
     Operator(String),
-    /// Words from elsewhere, such as a registry's.
+    /// A free-form message from another source, such as a registry.
     Other(String),
-    /// A network has no address left for the task, or none for its node.
+    /// A network has no free address for the task, or no free block for its node.
     NetworkFull {
         /// The network's name.
         network: String,
-        /// Of which half.
+        /// The exhausted half of the subnet.
         part: NetworkPart,
-        /// Addresses or blocks that are held or rest.
+        /// The number of allocated or quarantined addresses or blocks.
         used: u64,
-        /// How many there are.
+        /// The total number of addresses or blocks.
         size: u64,
     },
-    /// Another service has to be there first.
+    /// The service is waiting for a dependency.
     WaitsFor {
-        /// Its name.
+        /// The name of the dependency.
         service: String,
-        /// What has to be true of it.
+        /// The condition that the dependency must meet.
         condition: Condition,
-        /// Why that will not come by itself, where it will not.
+        /// The reason why the condition cannot be met without intervention, if there is one.
         obstacle: Option<Box<Reason>>,
     },
-    /// It stays until more of its service run: the service says how many must.
+    /// The task keeps running because stopping it would violate the service's `min_available`.
     MinAvailable {
-        /// Others that run.
+        /// The number of the service's other tasks that are running.
         running: u64,
-        /// How many must.
+        /// The number that must be running.
         wanted: u64,
     },
     /// The task stops so that the volume with this name can move to another node.
     VolumeMoving(String),
 }
 
-/// Which half of a network's addresses.
+/// One half of a network's subnet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum NetworkPart {
-    /// Of tasks and virtual IPs.
+    /// The lower half, for tasks and virtual IPs.
     Tasks,
-    /// Of the nodes that carry it.
+    /// The upper half, for per-node blocks.
     Nodes,
 }
 
-/// One thing that keeps a task from a node.
+/// A reason why the scheduler cannot place a task on a node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Obstacle {
     /// The node is not ready.
     NotReady,
-    /// The node takes no new tasks.
+    /// The node is paused and accepts no new tasks.
     Paused,
     /// The node is drained.
     Drained,
-    /// A constraint does not hold.
+    /// The node does not satisfy this placement constraint.
     Constraint(String),
-    /// The platform of the image is another one.
+    /// The node does not match the image's platform.
     Platform(String),
-    /// Not enough free processor time: how much is missing.
+    /// The node has too little unreserved CPU.
     Cpu {
-        /// Billionths of a core missing.
+        /// The shortfall, in billionths of a core.
         missing_nano_cpus: u64,
     },
-    /// Not enough free memory: how much is missing.
+    /// The node has too little unreserved memory.
     Memory {
-        /// Bytes missing.
+        /// The shortfall, in bytes.
         missing_bytes: u64,
     },
-    /// Not enough free processes.
+    /// The node has too few unreserved PIDs.
     Pids {
-        /// Processes missing.
+        /// The shortfall, in processes.
         missing: u64,
     },
-    /// The host port is taken.
+    /// A host port is already in use.
     HostPort {
-        /// The port.
+        /// The port number.
         port: u16,
-        /// By which task, where known.
+        /// The task that uses the port, if known.
         holder: Option<TaskId>,
     },
-    /// The node holds as many replicas as it may.
+    /// The node has reached `max_replicas_per_node`.
     MaxReplicas {
         /// The limit per node.
         limit: u64,
     },
-    /// A volume of the task lives on another node.
+    /// One of the task's volumes is on another node.
     VolumeElsewhere {
         /// The volume's name.
         volume: String,
-        /// The node that holds it.
+        /// The node that holds the volume.
         node: NodeId,
     },
-    /// The node lacks a plugin: a log or volume driver.
+    /// The node lacks this log or volume driver.
     Plugin(String),
-    /// The node has no agent and takes no tasks.
+    /// The node has no agent, so it cannot run tasks.
     NoAgent,
-    /// Not enough countable things of a kind are free.
+    /// The node has too few free generic resources of one kind.
     Things {
-        /// Of which kind.
+        /// The resource kind.
         kind: String,
-        /// How many are missing.
+        /// The shortfall.
         missing: u64,
     },
-    /// A thing that is asked for by name cannot be had.
+    /// A generic resource requested by name is unavailable.
     Thing {
-        /// Its kind.
+        /// The resource kind.
         kind: String,
-        /// Its name.
+        /// The resource name.
         name: String,
-        /// Which task has it; none: the node has no such thing.
+        /// The task that holds the resource, or `None` if the node does not have it.
         holder: Option<TaskId>,
     },
-    /// With one more, the nodes of one value of a label would be too far ahead of the others.
+    /// Placing the task on the node would exceed `max_skew` for the spread label.
     Skew {
-        /// The value.
+        /// The node's value of the spread label.
         value: String,
-        /// By how many tasks.
+        /// The resulting skew, in tasks.
         ahead: u64,
-        /// By how many they may be.
+        /// The maximum skew.
         limit: u64,
     },
-    /// The node's agent does not understand all of the task's spec.
+    /// The node's agent is too old to support the task's spec.
     AgentTooOld {
         /// The level that the spec needs.
         level: u32,
@@ -275,7 +276,7 @@ impl fmt::Display for Reason {
                 write!(f, "not restarted: {attempts} of {max_attempts} attempts made")
             }
             Self::ConditionMet => write!(f, "not restarted: the restart condition does not ask for it"),
-            // The agent's message says how it ended, its code where that matters.
+            // The agent's message already includes the exit code where it is relevant.
             Self::TaskEnded { message, .. } if !message.is_empty() => write!(f, "{message}"),
             Self::TaskEnded {
                 exit_code: Some(code),

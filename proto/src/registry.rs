@@ -1,4 +1,4 @@
-//! Credentials for a registry, kept in the cluster and used at every pull.
+//! Registry credentials, which the cluster stores and uses for every image pull.
 
 use std::fmt;
 
@@ -9,20 +9,22 @@ use crate::object::Meta;
 /// The user name that marks the password as an OAuth identity token, as in Docker's credential helper protocol.
 pub const IDENTITY_TOKEN_USER: &str = "<token>";
 
-/// One per registry.
+/// The credentials for a registry. The cluster stores one set per registry host.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registry {
-    /// Version and cause.
+    /// The version and the cause of the last change.
     pub meta: Meta,
-    /// `registry.example:5000`, or `docker.io`.
+    /// The registry host, such as `registry.example:5000` or `docker.io`.
     pub host: String,
-    /// Who.
+    /// The account name.
     pub username: String,
-    /// The password or token. Leaves a manager only inside the sealed log and to a node that pulls from there.
+    /// The password or token. It leaves a manager only in the encrypted Raft log, or to a node that pulls
+    /// from this registry.
     pub password: String,
 }
 
-/// The registry an image comes from: its first part where that is a host, else Docker Hub.
+/// Returns the registry of an image reference: the first path component if it is a host, and otherwise Docker
+/// Hub.
 #[must_use]
 pub fn registry_of(image: &str) -> &str {
     const HUB: &str = "docker.io";
@@ -33,7 +35,7 @@ pub fn registry_of(image: &str) -> &str {
     }
 }
 
-/// The password never shows in a log.
+/// Omits the password, to keep it out of logs.
 impl fmt::Debug for Registry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Registry")

@@ -1,11 +1,11 @@
-//! Amounts of what a node has and a task asks for.
+//! CPU, memory and PID amounts for node capacity, task reservations and task limits.
 
 use serde::{Deserialize, Serialize};
 
-/// Amounts that are reserved, limited or available. Zero means: none asked for, or no limit.
+/// Resource amounts that are reserved, limited or available. Zero means no reservation or no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
-    /// Processor time in billionths of a core: 500,000,000 is half a core.
+    /// CPU in billionths of a core: 500,000,000 is half a core.
     pub nano_cpus: u64,
     /// Memory in bytes.
     pub memory_bytes: u64,
@@ -13,11 +13,11 @@ pub struct Resources {
     pub pids: u64,
 }
 
-/// What a task is sure to get and what it may not exceed.
+/// A task's resource reservations and limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceSpec {
-    /// Counted by the scheduler.
+    /// The amounts that the scheduler reserves on the node.
     pub reservations: Resources,
-    /// Enforced by the Engine.
+    /// The limits that the Engine enforces.
     pub limits: Resources,
 }

@@ -1,10 +1,10 @@
-//! A secret: numbered versions of some bytes that only the tasks that use them ever see.
+//! Secrets: versioned data that is exposed only to the tasks that use it.
 
 use crate::content::Content;
 use crate::id::SecretId;
 
-/// Largest secret.
+/// Maximum size of a secret, in bytes.
 pub const SECRET_BYTES_MAX: usize = 500 * 1024;
 
-/// A secret.
+/// A secret and its versions.
 pub type Secret = Content<SecretId>;

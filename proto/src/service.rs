@@ -1,4 +1,11 @@
-//! A service: settings that change in place, and a template that makes revisions.
+//! Services, revisions and slots.
+//!
+//! A service spec has two parts. The settings, such as the replica count and the update policy, change in
+//! place without restarting tasks. The task template is stored as an immutable revision, so changing it
+//! creates a new revision and replaces the tasks.
+//!
+//! Each replica occupies a slot. A slot outlives its tasks and records their restart history and the node
+//! that holds their volumes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,68 +27,70 @@ use crate::resources::ResourceSpec;
 use crate::time::Timestamp;
 use crate::update::{Rollout, UpdatePolicy};
 
-/// What an operator asks for. The system never changes it.
+/// The user-supplied configuration of a service. The cluster never modifies it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
-    /// Unique in the cluster, ignoring case.
+    /// The service's name. Unique in the cluster, ignoring case.
     pub name: String,
-    /// Changed in place.
+    /// The settings, which are updated in place.
     pub settings: ServiceSettings,
-    /// What a task is made of; a change makes a revision.
+    /// The task template. Changing it creates a revision.
     pub template: TaskTemplate,
 }
 
-/// What changes without touching a task.
+/// The service settings that can change without replacing tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSettings {
-    /// Replicated or global, and how many. The kind never changes.
+    /// The mode and the replica count. The kind of mode is immutable.
     pub mode: Mode,
     /// Service labels.
     pub labels: BTreeMap<String, String>,
-    /// Rules of an update.
+    /// The policy for updates.
     pub update: UpdatePolicy,
-    /// Rules of a rollback.
+    /// The policy for rollbacks.
     pub rollback: UpdatePolicy,
-    /// When a task that ended is replaced.
+    /// The policy for replacing tasks that exit.
     pub restart: RestartPolicy,
-    /// How the service's name resolves.
+    /// The DNS resolution mode of the service's name.
     pub endpoint: EndpointMode,
-    /// Ports every node answers on.
+    /// The ports published on every node.
     pub ingress_ports: Vec<IngressPort>,
-    /// How long a task that gets no new connections any more has to end those it has, before it is told to stop; none
-    /// means [`DRAIN_MS`].
+    /// The time that a task has to finish its open connections, after it stops receiving new ones and before
+    /// it is stopped. `None` means [`DRAIN_MS`].
     #[serde(default)]
     pub drain_ms: Option<u64>,
-    /// Services that its own deployment waits for.
+    /// The services that a deployment of this service waits for.
     #[serde(default)]
     pub depends_on: Vec<Dependency>,
-    /// Tasks that go on running while others are updated or moved; zero: no such number. Of a service with no more tasks
-    /// than that, one at a time stops where its successor cannot run beside it.
+    /// The number of tasks that must keep running while others are updated or moved. Zero disables the limit.
+    ///
+    /// If the service has no more tasks than this, one task at a time may still stop when its replacement
+    /// cannot run alongside it.
     #[serde(default)]
     pub min_available: u64,
 }
 
-/// The time that tasks have to end their connections where the service does not say.
+/// The default connection drain time, in milliseconds.
 pub const DRAIN_MS: u64 = 2_000;
 
-/// How many tasks, and where.
+/// The scheduling mode of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {
-    /// So many tasks, anywhere suitable.
+    /// A fixed number of tasks on any suitable nodes.
     Replicated {
-        /// How many.
+        /// The number of tasks.
         replicas: u64,
     },
     /// One task on every suitable node.
     Global,
-    /// So many completions.
+    /// A job that runs until a fixed number of tasks have completed.
     ReplicatedJob {
-        /// At once; zero means all.
+        /// The maximum number of tasks that run at once. Zero means no limit.
         max_concurrent: u64,
-        /// In all.
+        /// The number of tasks that must complete.
         total_completions: u64,
     },
-    /// One completion on every suitable node.
+    /// A job that completes once on every suitable node.
     GlobalJob,
 }
 
@@ -92,13 +101,14 @@ impl Default for Mode {
 }
 
 impl Mode {
-    /// Whether its tasks run to their end.
+    /// Returns whether the tasks run to completion.
     #[must_use]
     pub const fn is_job(&self) -> bool {
         matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
     }
 
-    /// The number that `scale` sets: replicas, or completions of a job. None of what runs on every node.
+    /// Returns the count that `scale` sets: the replicas, or a job's total completions. Returns `None` for
+    /// global modes.
     #[must_use]
     pub const fn scale(&self) -> Option<u64> {
         match *self {
@@ -110,7 +120,7 @@ impl Mode {
         }
     }
 
-    /// The same with another such number.
+    /// Returns this mode with its count set to `to`, or `None` for global modes.
     #[must_use]
     pub const fn scaled(&self, to: u64) -> Option<Self> {
         match *self {
@@ -124,16 +134,16 @@ impl Mode {
     }
 }
 
-/// When a task that ended is replaced. Defaults are Swarm's.
+/// The policy for replacing tasks that exit. The defaults match Swarm's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartPolicy {
-    /// Which ends ask for another task.
+    /// The exits that trigger a restart.
     pub condition: RestartCondition,
-    /// Wait before it starts.
+    /// The delay before the replacement starts.
     pub delay_ms: u64,
-    /// Attempts per slot within the window; zero means no bound.
+    /// The maximum number of attempts per slot within the window. Zero means no limit.
     pub max_attempts: u64,
-    /// Window in which attempts count; zero means for ever.
+    /// The window in which attempts are counted. Zero means that attempts never expire.
     pub window_ms: u64,
 }
 
@@ -148,54 +158,56 @@ impl Default for RestartPolicy {
     }
 }
 
-/// Which ends ask for another task.
+/// The task exits that trigger a restart.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestartCondition {
-    /// None.
+    /// Never restart.
     None,
-    /// Those with an exit code other than zero, and those that could not start.
+    /// Restart after a non-zero exit code or a failure to start.
     OnFailure,
-    /// All.
+    /// Restart after any exit.
     #[default]
     Any,
 }
 
-/// How a service's name resolves.
+/// The DNS resolution mode of a service's name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndpointMode {
-    /// To one address that stays.
+    /// The name resolves to a stable virtual IP.
     #[default]
     Vip,
-    /// To the addresses of its tasks.
+    /// The name resolves to the addresses of the tasks.
     DnsRoundRobin,
 }
 
-/// Which of a service's ready tasks get connections before the others.
+/// A load-balancing preference among a service's ready tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Prefer {
-    /// Those on the node where the connection entered.
+    /// Prefer tasks on the node that received the connection.
     Local,
 }
 
-/// A port that every node answers on, whichever node runs the tasks.
+/// A port published on every node through the routing mesh, regardless of where the tasks run.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct IngressPort {
-    /// Label of the operator's.
+    /// A user-defined name for the port.
     pub name: String,
-    /// Protocol.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// Port in the container.
+    /// The target port in the container.
     pub container_port: u16,
-    /// Port of the nodes; the leader fills in one from 30000 on where the operator named none.
+    /// The port on the nodes. If the operator specifies none, the leader allocates one from 30000 upward.
     pub published_port: u16,
-    /// Address of the node to listen on; `0.0.0.0` and `::` mean all of their kind, none means all of both.
+    /// The node address to listen on. `0.0.0.0` and `::` mean all addresses of that IP family, and `None`
+    /// means all addresses of both.
     pub host_ip: Option<IpAddr>,
-    /// Which ready tasks get its connections as long as there are any; none: all alike.
+    /// The ready tasks that receive the connections, as long as any of them exists. `None` balances across
+    /// all ready tasks.
     #[serde(default)]
     pub prefer: Option<Prefer>,
 }
 
-/// Protocol of a published port.
+/// The transport protocol of a published port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Protocol {
     /// TCP.
@@ -207,58 +219,59 @@ pub enum Protocol {
     Sctp,
 }
 
-/// Everything a task is made of.
+/// The template from which a service's tasks are created.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskTemplate {
-    /// What runs.
+    /// The container configuration.
     pub container: ContainerSpec,
-    /// What it needs and may use.
+    /// The resource reservations and limits.
     pub resources: ResourceSpec,
-    /// Where it may run.
+    /// The placement constraints and preferences.
     pub placement: Placement,
-    /// Networks it is on.
+    /// The networks to attach to.
     pub networks: Vec<NetworkUse>,
-    /// Ports of the node that the Engine publishes for it.
+    /// The ports that the Engine publishes on the task's node.
     pub host_ports: Vec<HostPort>,
-    /// Where its output goes; none means the cluster's default.
+    /// The log driver. `None` means the cluster's default.
     pub log_driver: Option<LogDriver>,
-    /// Counted up to make an equal template a new revision.
+    /// A counter that is incremented to force a new revision of an unchanged template.
     pub force_update: u64,
-    /// Countable things of the node that it needs for itself.
+    /// The generic resources, such as GPUs, that each task needs exclusively.
     #[serde(default)]
     pub generic: Wishes,
 }
 
-/// Where a task may run and where it would rather.
+/// The placement constraints and preferences of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// `node.labels.zone == a`; all must hold. Kept as written.
+    /// Constraints such as `node.labels.zone == a`, stored as written. A node must satisfy all of them.
     pub constraints: Vec<String>,
-    /// `node.labels.zone`: spread over its values, first before second.
+    /// The labels to spread tasks over, such as `node.labels.zone`, in order of priority.
     pub spread: Vec<String>,
-    /// Tasks of this service one node may hold; zero means no bound.
+    /// The maximum number of this service's tasks on one node. Zero means no limit.
     pub max_replicas_per_node: u64,
-    /// Platforms the image exists for; empty means any.
+    /// The platforms that the image supports. Empty means any platform.
     pub platforms: Vec<Platform>,
-    /// By how many tasks two values of the first spread label may differ; zero means no bound.
+    /// The maximum difference in task count between two values of the first spread label. Zero means no
+    /// limit.
     #[serde(default)]
     pub max_skew: u64,
-    /// Whether the platforms were asked for, and are not what the image was found to be built for.
+    /// Whether the user specified `platforms`. Otherwise they were detected from the image.
     #[serde(default)]
     pub platforms_asked: bool,
 }
 
-/// What an image was built for. Empty parts match anything.
+/// The platform that an image was built for. An empty field matches any value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Platform {
-    /// `linux`.
+    /// The operating system, such as `linux`.
     pub os: String,
-    /// `amd64`, `arm64`, … or the kernel's words for them.
+    /// The CPU architecture, such as `amd64` or `arm64`. Kernel names such as `x86_64` are also accepted.
     pub arch: String,
 }
 
 impl Platform {
-    /// Whether a host runs what is built for it, as far as its kernel's words go.
+    /// Returns whether this platform matches a host with the given operating system and architecture.
     #[must_use]
     pub fn runs_on(&self, os: &str, arch: &str) -> bool {
         let same_os = self.os.is_empty() || self.os.eq_ignore_ascii_case(os);
@@ -266,45 +279,46 @@ impl Platform {
     }
 }
 
-/// A network a task is on.
+/// A task's attachment to a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkUse {
-    /// Which.
+    /// The network to attach to.
     pub network: NetworkTarget,
-    /// Further names of the service on it.
+    /// Additional DNS names of the service on this network.
     pub aliases: Vec<String>,
-    /// Options of a task's interface there, as the Engine takes them.
+    /// The Engine's endpoint options for the task's interface on this network.
     #[serde(default)]
     pub driver_options: BTreeMap<String, String>,
 }
 
-/// A network of the cluster, or one that every Engine has.
+/// A cluster network, or one of the Engine's built-in networks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum NetworkTarget {
-    /// One of the cluster's by name, as asked for; a revision holds its id instead.
+    /// A cluster network by name, as in a request. A revision stores the ID instead.
     Named(String),
-    /// One of the cluster's.
+    /// A cluster network by ID.
     Cluster(NetworkId),
-    /// The host's own.
+    /// The host's network namespace.
     Host,
-    /// None at all.
+    /// No networking.
     None,
 }
 
-/// A port of the node that the Engine publishes.
+/// A port that the Engine publishes on the task's node only.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HostPort {
-    /// Protocol.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// Port in the container.
+    /// The target port in the container.
     pub container_port: u16,
-    /// Port of the node; zero lets the Engine choose.
+    /// The port on the node. Zero lets the Engine choose.
     pub published_port: u16,
-    /// Address of the node to listen on; `0.0.0.0` and `::` mean all of their kind, none means all of both.
+    /// The node address to listen on. `0.0.0.0` and `::` mean all addresses of that IP family, and `None`
+    /// means all addresses of both.
     pub host_ip: Option<IpAddr>,
 }
 
-/// Whether two ports of one number that are published on these addresses have one in common.
+/// Returns whether two listen addresses overlap, so that publishing the same port on both would conflict.
 #[must_use]
 pub fn share_an_address(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
     let (Some(one), Some(other)) = (one, other) else {
@@ -314,49 +328,51 @@ pub fn share_an_address(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
     one == other || any && one.is_ipv4() == other.is_ipv4()
 }
 
-/// A service as the cluster holds it.
+/// A service in the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// Never used again.
+    /// The service's ID. Never reused.
     pub id: ServiceId,
-    /// Version and cause.
+    /// The version and the cause of the last change.
     pub meta: Meta,
-    /// Unique in the cluster, ignoring case; never changes.
+    /// The service's name. Immutable, and unique in the cluster ignoring case.
     pub name: String,
-    /// The stack it belongs to.
+    /// The stack that owns the service, if any.
     pub stack: Option<StackId>,
-    /// What changes in place.
+    /// The settings, which are updated in place.
     pub settings: ServiceSettings,
-    /// Last writer of a setting, by the setting's name: `replicas`, `update`, …
+    /// The last writer of each setting, keyed by setting name, such as `replicas` or `update`.
     pub setting_writers: BTreeMap<String, String>,
-    /// The revision that is wanted.
+    /// The desired revision.
     pub revision: RevisionId,
-    /// The one wanted before, for `rollback`.
+    /// The previously desired revision, for `rollback`.
     pub previous_revision: Option<RevisionId>,
-    /// The last one that ran everywhere and was watched long enough.
+    /// The last revision that ran in all slots and passed the monitoring period.
     pub good_revision: Option<RevisionId>,
     /// Number of the newest revision.
     pub last_revision_number: u64,
     /// Settings before the last update, for `rollback --settings`.
     pub previous_settings: Option<Box<ServiceSettings>>,
-    /// The update or rollback under way, or the last that ended.
+    /// The update or rollback in progress, or the last one that ended.
     pub rollout: Option<Rollout>,
-    /// Set once it was removed and only its tasks remain.
+    /// The time of removal. A removed service remains in the state until its tasks are gone.
     pub removed_at: Option<Timestamp>,
-    /// Its virtual IP on each network it was ever on; kept until it is forgotten. One that began as `dnsrr` has none.
+    /// The virtual IP on each network that the service has ever used, kept until the service is deleted from
+    /// the state. A service created in `dnsrr` mode has none.
     #[serde(default)]
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
-    /// How far it is, where it is a job.
+    /// The job status, if the service is a job.
     #[serde(default)]
     pub job: Option<JobStatus>,
-    /// While its stack is stopped: how many replicas there were.
+    /// The replica count to restore. Set while the service's stack is stopped.
     #[serde(default)]
     pub stopped_replicas: Option<u64>,
-    /// Those of its dependencies that its last deployment still waits for. The leader strikes each when it is as asked
-    /// for, and that is for good: what befalls it later holds nothing back.
+    /// The dependencies that the latest deployment still waits for. The leader removes each one permanently
+    /// once its condition is met, so a later failure of the dependency does not block this service.
     #[serde(default)]
     pub waits_for: Vec<Dependency>,
-    /// When a setting was last changed, by its name; none of those that are as the service was made.
+    /// The time of each setting's last change, keyed by setting name. Settings unchanged since creation have
+    /// no entry.
     #[serde(default)]
     pub settings_changed_at: BTreeMap<String, Timestamp>,
 }
@@ -364,66 +380,68 @@ pub struct Service {
 /// One immutable revision of a service's template.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
-    /// Never used again.
+    /// The revision's ID. Never reused.
     pub id: RevisionId,
-    /// Version (always 1) and cause.
+    /// The version, which is always 1, and the cause of the revision's creation.
     pub meta: Meta,
-    /// Whose.
+    /// The service that owns the revision.
     pub service: ServiceId,
-    /// Counts from 1 within the service.
+    /// The sequence number within the service, starting at 1.
     pub number: u64,
-    /// Of the template: equal digest, same revision.
+    /// The template's digest. Templates with equal digests are the same revision.
     pub digest: Digest,
-    /// Shared by all tasks of the revision.
+    /// The template, shared by all tasks of the revision.
     pub template: Arc<TaskTemplate>,
 }
 
-/// The numbered place a task fills: a number for replicated services, a node for global ones.
+/// The identifier of a slot within its service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum SlotKey {
-    /// Replicated: 1, 2, …
+    /// A slot of a replicated service, numbered from 1.
     Number(u64),
-    /// Global: the node.
+    /// The slot of a global service on this node.
     Node(NodeId),
 }
 
-/// What is remembered of a slot beyond its tasks. Survives failover.
+/// The state of a slot that outlives its tasks. It is replicated, so it survives a leader failover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slot {
-    /// Whose.
+    /// The service that owns the slot.
     pub service: ServiceId,
-    /// Which.
+    /// The slot's identifier within the service.
     pub key: SlotKey,
-    /// Version and cause.
+    /// The version and the cause of the last change.
     pub meta: Meta,
-    /// The revision the attempts belong to.
+    /// The revision for which attempts are counted.
     pub revision: RevisionId,
-    /// Attempts of this revision that ended by their own fault, oldest first; at most
-    /// [`SLOT_ATTEMPTS_MAX`] kept.
+    /// The end times of this revision's attempts, oldest first. Only ends caused by the task itself count.
+    /// Holds at most [`SLOT_ATTEMPTS_MAX`] entries.
     pub attempts: Vec<Timestamp>,
-    /// Attempts of this revision in all.
+    /// The total number of attempts with this revision.
     pub attempts_total: u64,
-    /// Why nothing fills it any more, until the revision or the restart policy changes.
+    /// The reason why the slot gets no more tasks. It applies until the revision or the restart policy
+    /// changes.
     pub spent: Option<Reason>,
-    /// The node that holds the data of its named local volumes; its tasks go nowhere else.
+    /// The node that holds the slot's named local volumes. The slot's tasks are pinned to this node.
     pub home: Option<NodeId>,
-    /// When a new task of an update last failed here early enough to count against that update.
+    /// The last time that a new task failed in this slot early enough to count as a failure of the update.
     pub update_failed_at: Option<Timestamp>,
-    /// Its tasks that fail one after the other; none since one ran well.
+    /// The current streak of crashes. `None` if the last task completed or ran long enough to count as
+    /// stable.
     #[serde(default)]
     pub crashes: Option<Crashes>,
 }
 
-/// Tasks of one slot that failed one after the other, none of which had run well before.
+/// Consecutive tasks of one slot that failed before they had run long enough to count as stable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Crashes {
-    /// How many.
+    /// The number of crashes.
     pub ends: u64,
-    /// When the first of them ended.
+    /// The time of the first crash.
     pub since: Timestamp,
 }
 
-/// Attempts a slot remembers with their time.
+/// Maximum number of attempt timestamps that a slot stores.
 pub const SLOT_ATTEMPTS_MAX: usize = 100;
 
 impl fmt::Display for SlotKey {

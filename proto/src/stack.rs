@@ -1,4 +1,5 @@
-//! A stack: services, networks, secrets and configs deployed together, in numbered revisions.
+//! Stacks. A stack is a set of services, networks, secrets and configs that are deployed together. Each
+//! deployment creates a numbered stack revision.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,10 +15,12 @@ use crate::reason::Reason;
 use crate::service::{ServiceSettings, ServiceSpec};
 use crate::time::Timestamp;
 
-/// Label with the stack's name, on all that a stack has made. Docker's own programs know it.
+/// The label that holds the stack's name on every object that the stack creates. Docker's tools use the same
+/// label.
 pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 
-/// What one deployment asks for. References inside are by name; the manager turns them into ids.
+/// The desired contents of a stack. Objects refer to each other by name, and the manager resolves the names
+/// to IDs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StackSpec {
     /// The stack's name.
@@ -30,108 +33,113 @@ pub struct StackSpec {
     pub secrets: Vec<ContentSpec>,
     /// Configs with their full names.
     pub configs: Vec<ContentSpec>,
-    /// What becomes of the whole when a service fails; none: back, if a service that changes asks for that itself.
+    /// The action to take if a service fails. `None` means rollback if the update policy of any changed
+    /// service rolls back, and pause otherwise.
     #[serde(default)]
     pub on_failure: Option<OnFailure>,
 }
 
-/// What becomes of a stack when a service of its newest deployment fails.
+/// The action to take on a stack when a service in its latest deployment fails.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnFailure {
-    /// Everything stays as it is then.
+    /// Leave all services as they are.
     #[default]
     Pause,
-    /// All services go back to the last deployment that was good.
+    /// Roll all services back to the last successful deployment.
     Rollback,
 }
 
-/// How far a deployment has come.
+/// The progress or result of a stack deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// Where it stands.
+    /// The deployment's state.
     pub state: OutcomeState,
-    /// Since when.
+    /// The time at which the deployment entered this state.
     pub since: Timestamp,
-    /// The service that failed, and why.
+    /// The name of the failed service and the reason for its failure.
     pub failure: Option<(String, Reason)>,
 }
 
-/// Where a deployment stands.
+/// The state of a stack deployment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OutcomeState {
-    /// Its services are on their way.
+    /// The services are still converging.
     Going,
-    /// All run what it asked for.
+    /// All services run the deployed spec.
     Converged,
-    /// One failed, and the others stay as they are.
+    /// A service failed, and the other services are left as they are.
     Failed,
-    /// One failed, and the whole is about to go back.
+    /// A service failed, and the stack is about to roll back.
     TurnsBack,
-    /// The revision after it took the whole back.
+    /// The next revision rolled this deployment back.
     RolledBack,
 }
 
-/// A secret or config whose bytes were uploaded before.
+/// A secret or config in a stack spec. Its data is uploaded before the deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentSpec {
-    /// Full name.
+    /// The full name.
     pub name: String,
-    /// Labels.
+    /// User-defined labels.
     pub labels: BTreeMap<String, String>,
-    /// Of the uploaded bytes.
+    /// The digest of the uploaded data.
     pub digest: Digest,
-    /// What they are.
+    /// Whether the data is literal or a template.
     #[serde(default)]
     pub form: ContentForm,
 }
 
-/// A stack as the cluster holds it.
+/// A stack in the cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stack {
-    /// Never used again.
+    /// The stack's ID. Never reused.
     pub id: StackId,
-    /// Version and cause.
+    /// The version and the cause of the last change.
     pub meta: Meta,
-    /// Unique, ignoring case.
+    /// The stack's name. Unique in the cluster, ignoring case.
     pub name: String,
-    /// Oldest first; at most [`STACK_REVISIONS_MAX`] kept, and of large stacks no more than fit into
+    /// The deployment history, oldest first. It is limited to [`STACK_REVISIONS_MAX`] entries and to
     /// [`STACK_HISTORY_BYTES_MAX`].
     pub revisions: Vec<StackRevision>,
-    /// Set once it was removed and only its tasks remain.
+    /// The time of removal. A removed stack remains in the state until its tasks are gone.
     pub removed_at: Option<Timestamp>,
 }
 
-/// Begins the failure reason of a deploy that an operator abandoned with `service rollback`. The operator's name follows.
+/// The prefix of the failure reason for a deployment that an operator abandoned with `service rollback`. The
+/// operator's name follows.
 pub const ROLLED_BACK_BY: &str = "rolled back by ";
 
-/// Revisions a stack remembers.
+/// Maximum number of revisions that a stack retains.
 pub const STACK_REVISIONS_MAX: usize = 20;
-/// Bytes of a stack with its revisions, as stored: each deployment writes all of them in one entry, beside what it changes.
+/// Maximum encoded size of a stack and its revisions, in bytes. Each deployment writes the whole history in
+/// the same log entry as its changes.
 pub const STACK_HISTORY_BYTES_MAX: usize = 512 * 1024;
 
 /// One numbered deployment of a stack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StackRevision {
-    /// Counts from 1.
+    /// The sequence number within the stack, starting at 1.
     pub number: u64,
-    /// When.
+    /// The time of the deployment.
     pub created_at: Timestamp,
-    /// By whom.
+    /// The name of the deployment's initiator.
     pub by: String,
-    /// What each service was to run.
+    /// The desired revision of each service.
     pub services: BTreeMap<ServiceId, RevisionId>,
-    /// What the file asked for each service's settings: the next deployment changes only what its file changed.
+    /// Each service's settings as specified in the stack file. The next deployment applies only the settings
+    /// that differ from these.
     pub settings: BTreeMap<ServiceId, ServiceSettings>,
-    /// The services' names, which outlive the services here.
+    /// The name of each service, retained after the service is removed.
     #[serde(default)]
     pub names: BTreeMap<ServiceId, String>,
-    /// None for a deployment; else the number of the revision whose content it brought back.
+    /// For a rollback, the number of the restored revision. `None` for a regular deployment.
     #[serde(default)]
     pub restores: Option<u64>,
-    /// What becomes of the whole when a service fails.
+    /// The action to take if a service fails.
     #[serde(default)]
     pub on_failure: OnFailure,
-    /// How it went, written by the leader; none where nobody looked yet, as in revisions of old.
+    /// The result, written by the leader. `None` until the leader evaluates the deployment, and in revisions
+    /// that predate this field.
     #[serde(default)]
     pub outcome: Option<Outcome>,
 }

@@ -1,5 +1,4 @@
-//! A range of IPv4 addresses such as `10.1.0.0/24`: a value and its arithmetic.
-//! Who uses which range is decided elsewhere.
+//! IPv4 subnets such as `10.1.0.0/24`, and arithmetic on them. Subnet allocation is in the manager.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -7,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Addresses that share their first `prefix` bits. The bits behind those are zero in `first`.
+/// An IPv4 subnet in CIDR form. The host bits of `first` are zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "(u32, u8)", into = "(u32, u8)")]
 pub struct Subnet {
@@ -15,30 +14,30 @@ pub struct Subnet {
     prefix: u8,
 }
 
-/// Not a subnet.
+/// A failure to parse or construct a subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidSubnet {
-    /// Not of the form.
+    /// The input is not in IPv4 CIDR notation.
     #[error("{0:?} is not an IPv4 subnet: expected one such as 10.1.0.0/24")]
     Form(String),
-    /// More bits than an address has.
+    /// The prefix length exceeds 32.
     #[error("/{0} is not the length of an IPv4 prefix: 0 to 32")]
     Prefix(u8),
-    /// An address inside of a subnet instead of its first one.
+    /// The address has host bits set.
     #[error("{given} is inside of subnet {meant}: write {meant}")]
     Inside {
-        /// As written.
+        /// The input.
         given: String,
-        /// The subnet it is inside of.
+        /// The subnet that contains the address.
         meant: Subnet,
     },
 }
 
 impl Subnet {
-    /// The subnet that begins at `first`.
+    /// Creates the subnet with network address `first`.
     ///
     /// # Errors
-    /// When the prefix is longer than an address, or `first` is not the first of so large a subnet.
+    /// Fails if `prefix` exceeds 32 or `first` has host bits set.
     pub fn new(first: Ipv4Addr, prefix: u8) -> Result<Self, InvalidSubnet> {
         let around = Self::around(first, prefix)?;
         if around.first() == first {
@@ -50,10 +49,10 @@ impl Subnet {
         })
     }
 
-    /// The subnet of this length that holds `address`.
+    /// Returns the subnet with prefix length `prefix` that contains `address`.
     ///
     /// # Errors
-    /// When the prefix is longer than an address.
+    /// Fails if `prefix` exceeds 32.
     pub fn around(address: Ipv4Addr, prefix: u8) -> Result<Self, InvalidSubnet> {
         if prefix > 32 {
             return Err(InvalidSubnet::Prefix(prefix));
@@ -62,51 +61,52 @@ impl Subnet {
         Ok(Self { first, prefix })
     }
 
-    /// Its first address, the one that names it.
+    /// Returns the network address.
     #[must_use]
     pub const fn first(self) -> Ipv4Addr {
         Ipv4Addr::from_bits(self.first)
     }
 
-    /// Its last address.
+    /// Returns the last (broadcast) address.
     #[must_use]
     pub const fn last(self) -> Ipv4Addr {
         Ipv4Addr::from_bits(self.first | !mask(self.prefix))
     }
 
-    /// Bits that its addresses share.
+    /// Returns the prefix length.
     #[must_use]
     pub const fn prefix(self) -> u8 {
         self.prefix
     }
 
-    /// How many addresses it has, the first and the last counted.
+    /// Returns the number of addresses, including the network and broadcast addresses.
     #[must_use]
     pub const fn size(self) -> u64 {
         1 << (32 - self.prefix)
     }
 
-    /// The address that many places after the first; none beyond the last.
+    /// Returns the address at the given offset from the network address, or `None` if it is outside the
+    /// subnet.
     #[must_use]
     pub fn nth(self, place: u64) -> Option<Ipv4Addr> {
         let offset = u32::try_from(place).ok().filter(|_| place < self.size())?;
         Some(Ipv4Addr::from_bits(self.first + offset))
     }
 
-    /// How many places after the first an address is; none outside.
+    /// Returns the offset of `address` from the network address, or `None` if it is outside the subnet.
     #[must_use]
     pub fn place_of(self, address: Ipv4Addr) -> Option<u64> {
         self.contains(address)
             .then(|| u64::from(address.to_bits() - self.first))
     }
 
-    /// Whether an address is one of it.
+    /// Returns whether `address` is in the subnet.
     #[must_use]
     pub const fn contains(self, address: Ipv4Addr) -> bool {
         address.to_bits() & mask(self.prefix) == self.first
     }
 
-    /// Whether any address is in both.
+    /// Returns whether the two subnets share any address.
     #[must_use]
     pub const fn overlaps(self, other: Self) -> bool {
         let shorter = if self.prefix < other.prefix {
@@ -117,7 +117,8 @@ impl Subnet {
         self.first & mask(shorter) == other.first & mask(shorter)
     }
 
-    /// How many parts of this length it has; none where it is smaller than one.
+    /// Returns the number of subnets with prefix length `prefix` that fit in this one. It is zero if this
+    /// subnet is smaller.
     #[must_use]
     pub fn parts(self, prefix: u8) -> u64 {
         match prefix.checked_sub(self.prefix) {
@@ -126,7 +127,8 @@ impl Subnet {
         }
     }
 
-    /// The part of this length that many places after the first; none beyond the last.
+    /// Splits this subnet into subnets with prefix length `prefix` and returns the one at the given index, or
+    /// `None` if the index is out of range.
     #[must_use]
     pub fn part(self, prefix: u8, place: u64) -> Option<Self> {
         if place >= self.parts(prefix) {

@@ -1,4 +1,7 @@
-//! A task: one attempt to fill a slot. Never restarted in place; both its states only move forward.
+//! Tasks. A task is one attempt to run a slot of a service.
+//!
+//! A task is never restarted in place; a new task replaces it. Its desired state and its observed state both
+//! only move forward.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -13,73 +16,78 @@ use crate::reason::Reason;
 use crate::service::SlotKey;
 use crate::time::Timestamp;
 
-/// One attempt to fill a slot. Every manager keeps all of them: what few tasks have is in a box.
+/// One attempt to run a slot. Every manager keeps all tasks in memory, so rarely used fields are boxed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Never used again.
+    /// The task's ID. Never reused.
     pub id: TaskId,
-    /// Version of the plan half.
+    /// The plan's metadata. The status has its own version.
     pub meta: Meta,
-    /// Written by the leader and the API.
+    /// The desired state and placement, written by the leader and the API.
     pub plan: TaskPlan,
-    /// Written for the agent, merged by rule.
+    /// The observed state. Updates from the agent are merged into it.
     pub status: TaskStatus,
 }
 
-/// What the managers decided about a task.
+/// The managers' decisions about a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskPlan {
-    /// Whose.
+    /// The service that owns the task.
     pub service: ServiceId,
-    /// Which place it fills.
+    /// The slot that the task fills.
     pub slot: SlotKey,
-    /// What it is made of.
+    /// The revision that holds the task's template.
     pub revision: RevisionId,
-    /// Where it runs; set once.
+    /// The assigned node. Immutable once set.
     pub node: Option<NodeId>,
-    /// Where it should go.
+    /// The desired state.
     pub desired: DesiredState,
-    /// The task whose place it inherits on the same node: counted once for the pair, and started
-    /// only when that container is gone.
+    /// The predecessor on the same node from which this task takes over the reservation. The scheduler counts
+    /// the pair once, and this task starts only after the predecessor's container is gone.
     pub inherits: Option<TaskId>,
-    /// The task it replaces, and why that was needed.
+    /// The task that this one replaces, and the reason for the replacement.
     pub replaces: Option<Box<(TaskId, Reason)>>,
-    /// Held back until then: the restart delay, as since and duration.
+    /// The restart delay, as its start time and its duration in milliseconds.
     pub start_after: Option<Box<(Timestamp, u64)>>,
-    /// Why it waits for a place, or why it stays where it is although its node is down or drained; none while all
-    /// is well.
+    /// The reason why the task is waiting for a node, or why it stays on a node that is down or drained.
+    /// `None` if the task is not blocked.
     pub pending: Option<Box<Reason>>,
-    /// Why it should stop; none while it should run.
+    /// The reason for stopping the task. `None` while it should run.
     pub stop_reason: Option<Box<Reason>>,
-    /// When the desired state became `Shutdown`, `Complete` or `Remove`.
+    /// The time at which the desired state became `Shutdown`, `Complete` or `Remove`.
     pub stop_since: Option<Timestamp>,
-    /// Its address on each network of the cluster, given with its node and never changed.
+    /// The task's address on each cluster network. Allocated together with the node, and immutable
+    /// afterwards.
     #[serde(default)]
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
-    /// Set while it is taken out of traffic, before it is told to stop; kept afterwards.
+    /// The progress of connection draining. Set when the task is removed from load balancing before it stops,
+    /// and kept afterwards.
     #[serde(default)]
     pub leaving: Option<Box<Leaving>>,
-    /// Which of the node's countable things are its own, given with its node and never changed.
+    /// The generic resources allocated to the task. Allocated together with the node, and immutable
+    /// afterwards.
     #[serde(default)]
     pub given: Things,
-    /// Where an operator asked it to move: it runs on until another does there. Taken back where that cannot be.
+    /// The destination of a move that an operator requested. The task keeps running until a replacement runs
+    /// there. Cleared if the move is impossible.
     #[serde(default)]
     pub moves_to: Option<NodeId>,
 }
 
-/// How far a task is taken out of traffic.
+/// The progress of removing a task from load balancing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaving {
-    /// Since when no new connection is for it.
+    /// The time at which the task was withdrawn from new connections.
     pub since: Timestamp,
-    /// Since when all nodes that could send to it know, or were waited for long enough.
+    /// The time at which every node that could send to the task had acknowledged the withdrawal or timed out.
+    /// The drain period starts then.
     pub quiet_since: Option<Timestamp>,
-    /// Nodes that were not waited for any longer.
+    /// The nodes that did not acknowledge in time.
     pub unheard: Vec<NodeId>,
 }
 
 impl TaskPlan {
-    /// A plan for a task that fills this place, and of which nothing more is decided.
+    /// Creates the plan of an unscheduled task for a slot.
     #[must_use]
     pub const fn new(service: ServiceId, slot: SlotKey, revision: RevisionId, desired: DesiredState) -> Self {
         Self {
@@ -101,108 +109,109 @@ impl TaskPlan {
         }
     }
 
-    /// The task it replaces, and why that was needed.
+    /// Returns the task that this one replaces, and the reason for the replacement.
     #[must_use]
     pub fn replaces(&self) -> Option<(TaskId, &Reason)> {
         self.replaces.as_deref().map(|(task, why)| (*task, why))
     }
 
-    /// Until when it is held back, as since and duration.
+    /// Returns the restart delay, as its start time and its duration in milliseconds.
     #[must_use]
     pub fn start_after(&self) -> Option<(Timestamp, u64)> {
         self.start_after.as_deref().copied()
     }
 }
 
-/// What is known of a task.
+/// The observed state of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
-    /// Counts the changes of this half.
+    /// The status version, incremented on every status change.
     pub version: u64,
-    /// Where it is.
+    /// The lifecycle state.
     pub state: TaskState,
-    /// Since when, in the manager's cluster time.
+    /// The time at which the task entered this state, in the manager's cluster time.
     pub since: Timestamp,
-    /// When it was first known to run; kept after its end, so that an update can tell an early failure.
+    /// The time at which the task was first observed running. Kept after it ends, so that an update can
+    /// detect an early failure.
     pub running_since: Option<Timestamp>,
-    /// The node's epoch in which this was reported.
+    /// The node's session epoch at the time of the report.
     pub epoch: u64,
-    /// What the agent says about it, for people.
+    /// A human-readable message from the agent.
     pub message: String,
-    /// Why it ended, where it ended.
+    /// The reason why the task ended, if it has.
     pub reason: Option<Box<Reason>>,
-    /// Whether the end is the task's own doing and counts as an attempt.
+    /// Whether the task caused its own end, which counts as a restart attempt.
     pub fault: Fault,
     /// Exit code of the container.
     pub exit_code: Option<i64>,
-    /// The Engine's id of the container.
+    /// The Engine's container ID.
     pub container: Option<ContainerId>,
-    /// Whether its health check holds; none without one.
+    /// Whether the health check passes. `None` if the task has no health check.
     pub healthy: Option<bool>,
-    /// Ports the Engine chose, as container port and node port.
+    /// The host ports that the Engine chose, as pairs of container port and node port.
     pub host_ports: Vec<(u16, u16)>,
 }
 
-/// Whose doing the end of a task was.
+/// The attribution of a task's end.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fault {
-    /// The task's own: exit, failed health check, could not start.
+    /// The task caused it: it exited, failed its health check or could not start.
     #[default]
     Own,
-    /// Somebody else's: node loss, reboot, Engine restart, drain, operator.
+    /// The cause was external: node loss, a reboot, an Engine restart, a drain or an operator.
     None,
 }
 
-/// Where a task is. The order is the meaning: a task never goes back.
+/// The observed state of a task. Variants are in lifecycle order, and a task never returns to an earlier one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TaskState {
-    /// Made; not yet looked at.
+    /// Created, but not yet processed.
     #[default]
     New,
-    /// Wants a node.
+    /// Waiting for the scheduler to assign a node.
     Pending,
-    /// Has a node.
+    /// Assigned to a node.
     Assigned,
-    /// The agent has it.
+    /// Received by the agent.
     Accepted,
-    /// Image, networks, secrets.
+    /// The agent is preparing the image, networks and secrets.
     Preparing,
-    /// Can start; waits for the word.
+    /// Prepared, and waiting for the manager's signal to start.
     Ready,
     /// Started, not yet healthy.
     Starting,
     /// Started, and healthy if it has a health check.
     Running,
-    /// Ended with exit code 0.
+    /// Exited with code 0.
     Complete,
-    /// Stopped because it was asked to.
+    /// Stopped on request.
     Shutdown,
-    /// Ended otherwise.
+    /// Ended with an error.
     Failed,
     /// Could not start on this node.
     Rejected,
-    /// Its node is gone for good.
+    /// The task's node is permanently gone.
     Orphaned,
 }
 
-/// Where a task should go. Never goes back.
+/// The desired state of a task. Variants are in lifecycle order, and a task never returns to an earlier one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum DesiredState {
-    /// Prepare and wait for the word.
+    /// Prepare the task, but do not start it yet.
     Ready,
-    /// Run.
+    /// Run the task.
     #[default]
     Running,
-    /// Run to the end.
+    /// Run the task to completion.
     Complete,
-    /// Stop, and stay in the history.
+    /// Stop the task and keep it in the task history.
     Shutdown,
-    /// Stop, and be forgotten.
+    /// Stop the task and delete it.
     Remove,
 }
 
 impl TaskState {
-    /// Whether nothing follows.
+    /// Returns whether the task has ended.
     #[must_use]
     pub fn is_terminal(self) -> bool {
         self >= Self::Complete
@@ -210,7 +219,7 @@ impl TaskState {
 }
 
 impl DesiredState {
-    /// Whether the task should run or be ready to.
+    /// Returns whether the task should be running or ready to run.
     #[must_use]
     pub fn wants_to_run(self) -> bool {
         self <= Self::Complete
@@ -253,8 +262,8 @@ impl fmt::Display for DesiredState {
 mod tests {
     use super::Task;
 
-    /// A hundred thousand tasks are kept by every manager, each behind two counters of 8 bytes. Allocators have places of
-    /// 448 bytes, and next of 512.
+    /// Every manager may hold 100,000 tasks, each in an `Arc` with two 8-byte counters. Allocators have a
+    /// size class of 448 bytes, and the next one is 512.
     #[test]
     fn a_task_is_small() {
         let bytes = size_of::<Task>();

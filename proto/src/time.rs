@@ -1,4 +1,5 @@
-//! Cluster time as a value. It has no `now()`: reading a clock is an effect and belongs to `clock.rs` of a daemon.
+//! Cluster timestamps. There is no `now()` here, because reading the clock is a side effect that belongs in
+//! each daemon's `clock.rs`.
 
 use std::ops::Add;
 
@@ -10,22 +11,22 @@ use serde::{Deserialize, Serialize};
 pub struct Timestamp(u64);
 
 impl Timestamp {
-    /// The epoch itself: before everything that ever happened in a cluster.
+    /// The Unix epoch, which precedes every event in a cluster.
     pub const ZERO: Self = Self(0);
 
-    /// From milliseconds since the epoch.
+    /// Creates a timestamp from milliseconds since the Unix epoch.
     #[must_use]
     pub const fn from_ms(ms: u64) -> Self {
         Self(ms)
     }
 
-    /// Milliseconds since the epoch.
+    /// Returns the milliseconds since the Unix epoch.
     #[must_use]
     pub const fn as_ms(self) -> u64 {
         self.0
     }
 
-    /// Milliseconds from `earlier` to here, zero when `earlier` is later.
+    /// Returns the milliseconds elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub const fn ms_since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
@@ -34,7 +35,7 @@ impl Timestamp {
 
 impl Add<u64> for Timestamp {
     type Output = Self;
-    /// Moves on by milliseconds, stopping at the end of time rather than wrapping.
+    /// Adds milliseconds, saturating on overflow.
     fn add(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }

@@ -1,16 +1,16 @@
-//! The public half of the key with which a node seals what it sends to other nodes on encrypted networks (WireGuard's
-//! X25519). The private half never leaves the node and has no type here.
+//! The WireGuard (X25519) public key that a node uses for encrypted networks. The private key never leaves
+//! the node and has no type in this crate.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A public key, written in base64 as WireGuard's own tools do.
+/// A WireGuard public key. Its text form is base64, as in the `wg` tool.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TunnelKey([u8; 32]);
 
-/// Why a text is no public key.
+/// A string that is not a WireGuard public key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is no public key of a tunnel: expected 32 bytes in base64, such as those of `wg pubkey`, not all zero"
@@ -18,13 +18,13 @@ pub struct TunnelKey([u8; 32]);
 pub struct InvalidTunnelKey(String);
 
 impl TunnelKey {
-    /// A key from its bytes; none where they are all zero, which is nobody's key.
+    /// Creates a key from its bytes. Returns `None` for the all-zero key, which is invalid.
     #[must_use]
     pub fn from_bytes(bytes: [u8; 32]) -> Option<Self> {
         (bytes != [0; 32]).then_some(Self(bytes))
     }
 
-    /// Its bytes.
+    /// Returns the raw key.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0

@@ -1,4 +1,4 @@
-//! The key without which a manager of a cluster with autolock does not start: `SHOALKEY-1-<64 hex digits>`.
+//! The key that a manager needs in order to start when autolock is enabled: `SHOALKEY-1-<64 hex digits>`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,17 +8,17 @@ use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "SHOALKEY-1-";
 
-/// 256 random bits. Prints itself only where `reveal` is called.
+/// A random 256-bit key. Only `reveal` returns its text; `Debug` omits it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlockKey(pub [u8; 32]);
 
-/// A text is no unlock key. It is not repeated: it may be most of one.
+/// A failure to parse an unlock key. The error omits the input, which may contain most of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not an unlock key: expected {PREFIX} and 64 hex digits, as `shoal cluster unlock-key` prints it")]
 pub struct InvalidUnlockKey;
 
 impl UnlockKey {
-    /// The whole text, for the operator to keep.
+    /// Returns the full key as text, for the operator to store.
     #[must_use]
     pub fn reveal(&self) -> String {
         format!("{PREFIX}{}", HEXLOWER.encode(&self.0))

@@ -1,4 +1,4 @@
-//! How a service changes: the rules an operator gives, and how far a change has come.
+//! Rolling updates and rollbacks: the policy that an operator configures, and the state of a rollout.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,30 +9,32 @@ use crate::id::RevisionId;
 use crate::reason::Reason;
 use crate::time::Timestamp;
 
-/// Rules of an update or of a rollback. Defaults are Swarm's.
+/// The policy for an update or a rollback. The defaults match Swarm's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpdatePolicy {
-    /// Slots replaced at once; zero means all.
+    /// The number of slots replaced at once. Zero means all.
     pub parallelism: u64,
-    /// Wait between two batches.
+    /// The delay between batches.
     pub delay_ms: u64,
-    /// What to do when too many tasks fail.
+    /// The action to take when too many tasks fail.
     pub failure_action: FailureAction,
-    /// How long a new task is watched after it runs; zero means not at all.
+    /// The time for which a new task is monitored for failure after it starts running. Zero disables
+    /// monitoring.
     pub monitor_ms: u64,
-    /// Share of failed slots that is still accepted, in millionths: 250,000 is a quarter.
+    /// The tolerated fraction of failed slots, in parts per million: 250,000 is a quarter.
     pub max_failure_ratio_ppm: u32,
-    /// Which of the two tasks of a slot goes first.
+    /// Whether the old task stops before or after the new task starts.
     pub order: UpdateOrder,
-    /// How long a new task may take until it runs; one that takes longer counts as failed. Zero: as long as it likes.
+    /// The time within which a new task must be running, after which it counts as failed. Zero means no
+    /// deadline.
     #[serde(default = "progress_deadline")]
     pub progress_deadline_ms: u64,
-    /// When it waits for an operator although nothing failed.
+    /// The batches after which the rollout pauses for an operator's approval.
     #[serde(default)]
     pub pause_after: PauseAfter,
 }
 
-/// How long a new task may take until it runs, where nobody says.
+/// The default progress deadline, in milliseconds.
 pub const PROGRESS_DEADLINE_MS: u64 = 600_000;
 
 const fn progress_deadline() -> u64 {
@@ -54,32 +56,33 @@ impl Default for UpdatePolicy {
     }
 }
 
-/// What an update does when more than the accepted share of its slots failed.
+/// The action to take when an update exceeds its maximum failure ratio.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureAction {
-    /// Stop here and wait for the operator.
+    /// Pause and wait for an operator.
     #[default]
     Pause,
-    /// Go on.
+    /// Continue the update.
     Continue,
-    /// Go back to the revision before. Not valid for a rollback.
+    /// Roll back to the previous revision. Not valid in a rollback policy.
     Rollback,
 }
 
-/// When a rollout waits for an operator although nothing failed. It never does after its last batch.
+/// The batches after which a healthy rollout pauses for an operator's approval. It never pauses after the
+/// last batch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PauseAfter {
-    /// It goes through.
+    /// Never pause.
     #[default]
     Never,
-    /// Once: the first batch is the canary.
+    /// Pause once, after the first batch, which serves as a canary.
     FirstBatch,
-    /// Step by step.
+    /// Pause after every batch.
     EachBatch,
 }
 
 impl PauseAfter {
-    /// As files and flags say it.
+    /// Returns the name used in stack files and command-line flags.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -102,7 +105,7 @@ impl FromStr for PauseAfter {
     }
 }
 
-/// Which task of a slot goes first.
+/// The order in which a slot's old and new tasks stop and start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UpdateOrder {
     /// The old task stops before the new one starts.
@@ -112,83 +115,86 @@ pub enum UpdateOrder {
     StartFirst,
 }
 
-/// An update or rollback under way, or the last one that ended. Everything a new leader needs to go on.
+/// An update or rollback in progress, or the last one that ended. It holds all the state that a new leader
+/// needs to continue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// Forward or back.
+    /// Whether this is an update or a rollback.
     pub direction: Direction,
-    /// Where it stands.
+    /// The rollout's state.
     pub state: RolloutState,
-    /// The revision it started from.
+    /// The source revision.
     pub from: RevisionId,
-    /// The revision it leads to.
+    /// The target revision.
     pub to: RevisionId,
-    /// When it began.
+    /// The time at which the rollout started.
     pub started_at: Timestamp,
-    /// When it ended, paused, or turned back.
+    /// The time at which the rollout completed, paused or began to roll back.
     pub ended_at: Option<Timestamp>,
-    /// When the last batch was complete; the delay counts from here.
+    /// The time at which the last batch completed. The delay between batches starts then.
     pub batch_done_at: Option<Timestamp>,
-    /// Slots whose new task failed since the start.
+    /// The number of slots in which the new task has failed since the start.
     pub failed_slots: u64,
-    /// Why it paused, turned back or waits.
+    /// The reason why the rollout is paused, rolling back or waiting.
     pub reason: Option<Reason>,
-    /// While an operator has it paused: the reason before that.
+    /// The previous `reason`, saved while an operator has the rollout paused.
     #[serde(default)]
     pub reason_before_pause: Option<Reason>,
-    /// When an operator last let it go on: the time that new tasks have until they run begins anew.
+    /// The time at which an operator last resumed the rollout. The progress deadline restarts then.
     #[serde(default)]
     pub resumed_at: Option<Timestamp>,
-    /// Why new tasks take the places of old ones, although its order is start-first: what stands in the way of two at once.
+    /// The reason why a start-first rollout falls back to stop-first: the obstacle to running both tasks at
+    /// once.
     #[serde(default)]
     pub stop_first: Option<Reason>,
-    /// Where it stands with the operator, if its rules pause it after a batch.
+    /// The approval state, if the policy pauses after a batch.
     #[serde(default)]
     pub approval: Approval,
 }
 
-/// An operator's word on a batch that has run. No other way of going on counts as that.
+/// An operator's approval of a completed batch. Resuming the rollout in any other way does not count as
+/// approval.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Approval {
-    /// None was asked for yet.
+    /// No approval has been requested yet.
     #[default]
     NotAsked,
-    /// The rollout is paused for it, and in no trouble.
+    /// The rollout is healthy and paused for approval.
     Awaited,
-    /// It was last given then.
+    /// The last approval was given at this time.
     Given(Timestamp),
 }
 
-/// Whether a rollout leads to a new revision or back to an older one's content.
+/// Whether a rollout moves to a new revision or restores the template of an older one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Direction {
-    /// Asked for by an operator: an update.
+    /// An update requested by an operator.
     Update,
-    /// Back, by an operator or by the failure action.
+    /// A rollback, started by an operator or by the failure action.
     Rollback,
 }
 
-/// Where a rollout stands.
+/// The state of a rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutState {
-    /// Replacing slots.
+    /// Slots are being replaced.
     Running,
-    /// Stopped until the operator says go on.
+    /// The rollout is waiting for an operator to continue it.
     Paused,
-    /// All slots run the new revision and were watched long enough.
+    /// All slots run the new revision and have passed the monitoring period.
     Completed,
 }
 
-/// What an operator may say to a rollout that is under way.
+/// An operator's command for a rollout in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Steering {
-    /// Begin with no further slot. What has begun is finished, and old tasks go on.
+    /// Start no more slots. Replacements in progress finish, and the remaining old tasks keep running.
     Pause,
-    /// Go on after such a pause: failures so far count.
+    /// Resume after an operator's pause. Earlier failures still count.
     Resume,
-    /// Go on after any pause: failures so far no longer count.
+    /// Resume after any kind of pause, and disregard earlier failures.
     Continue,
-    /// Go back to the last revision that was good.
+    /// Roll back to the last good revision.
     Abort,
 }
 

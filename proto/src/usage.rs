@@ -1,20 +1,20 @@
-//! What a task uses of its node, counted since it began. Kept by nobody: it is measured when somebody asks.
+//! Task resource usage. It is measured on request and never stored.
 
-/// What a task uses.
+/// A sample of a task's resource usage. CPU and network counters are cumulative since the task started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// When that was so, nanoseconds since the epoch by its node's clock.
+    /// The time of the sample, in nanoseconds since the Unix epoch on the node's clock.
     pub at_ns: u64,
-    /// Time of processors.
+    /// The CPU time consumed, in nanoseconds.
     pub cpu_ns: u64,
-    /// Memory that it needs, as it is now: without files that are kept there as long as there is room.
+    /// The current memory usage, excluding the inactive page cache.
     pub memory_bytes: u64,
-    /// Most that it may have; its node's, where it has no limit.
+    /// The memory limit, or the node's total memory if the task has no limit.
     pub memory_limit_bytes: u64,
-    /// Came over all its networks.
+    /// The bytes received on all networks.
     pub received_bytes: u64,
-    /// Went out over all its networks.
+    /// The bytes sent on all networks.
     pub sent_bytes: u64,
-    /// Processes and threads, as they are now.
+    /// The current number of processes and threads.
     pub processes: u64,
 }

@@ -1,5 +1,8 @@
-//! What a service may ask for: checked when it is written, so that nothing hangs later for a mistake.
-//! Looks at the specification alone; names and ports of others are looked up where the change is made.
+//! Service spec validation. It runs when a spec is written, so that a mistake fails the request instead of
+//! stalling tasks later.
+//!
+//! These checks need only the spec. Conflicts with the names and ports of other services are detected where
+//! the change is applied.
 
 use std::collections::BTreeSet;
 
@@ -13,158 +16,159 @@ use crate::update::{FailureAction, UpdatePolicy};
 use crate::constraint::{self, ConstraintError, SpreadError};
 use crate::placeholder::{UnknownPlaceholder, pieces};
 
-/// Longest name of a service; names are DNS labels. Swarm's.
+/// Maximum length of a service name, which is a DNS label. Matches Swarm.
 pub const NAME_MAX: usize = 63;
 
-/// Replicas one service may have.
+/// Maximum number of replicas of a service.
 pub const REPLICAS_MAX: u64 = 100_000;
 
-/// Longest wait of any policy: 365 days.
+/// Maximum delay or window in any policy: 365 days.
 pub const WAIT_MAX_MS: u64 = 365 * 24 * 3_600 * 1_000;
 
-/// Longest drain of a task: an hour.
+/// Maximum connection drain time: one hour.
 pub const DRAIN_MAX_MS: u64 = 3_600_000;
 
-/// Least memory the Engine accepts as a limit.
+/// The smallest memory limit that the Engine accepts.
 pub const MEMORY_LIMIT_MIN_BYTES: u64 = 6 * 1024 * 1024;
 
-/// Least share of a processor that may be reserved or set as a limit: a thousandth of a core. Swarm's.
+/// The smallest CPU reservation or limit: a thousandth of a core. Matches Swarm.
 pub const NANO_CPUS_MIN: u64 = 1_000_000;
 
-/// Entries of one list of a template: environment, mounts, ports, constraints and the like.
+/// Maximum number of environment variables, mounts or constraints in a template.
 pub const LIST_MAX: usize = 1_000;
 
-/// What is wrong with a specification.
+/// A validation error in a service spec.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// The name cannot be a DNS name.
+    /// The name is not a valid DNS label.
     #[error(
         "service name {0:?} is not valid: 1 to {NAME_MAX} letters, digits, - and _, a letter or digit at both ends"
     )]
     Name(String),
-    /// It asks its node for something that there is not.
+    /// The spec uses an unsupported placeholder.
     #[error(transparent)]
     Placeholder(#[from] UnknownPlaceholder),
-    /// No image.
+    /// The image is empty.
     #[error("service {0:?} names no image")]
     NoImage(String),
-    /// A job is not rolled.
+    /// A job has an update or rollback policy, but jobs have no rolling updates.
     #[error(
         "service {0:?} is a job and has rules of an update or a rollback: leave them out, a change of a job stops its \
          tasks and runs all of it anew"
     )]
     UpdateOfJob(String),
-    /// Replicated became global or the other way round.
+    /// The update changes the kind of mode, such as from replicated to global.
     #[error("the mode of service {0:?} cannot change: remove the service and create it anew")]
     ModeChange(String),
-    /// The name is the identity.
+    /// The update changes the name, which is immutable.
     #[error("service {was:?} cannot be renamed to {is:?}: create another service")]
     Rename {
-        /// As it is.
+        /// The current name.
         was: String,
-        /// As asked for.
+        /// The requested name.
         is: String,
     },
-    /// A number out of its range.
+    /// A value exceeds its maximum.
     #[error("{what} is {found}: at most {limit}")]
     TooMuch {
-        /// Which value.
+        /// The name of the value.
         what: &'static str,
-        /// What was asked for.
+        /// The requested value.
         found: u64,
-        /// What is allowed.
+        /// The maximum.
         limit: u64,
     },
-    /// More ends within a window than a slot remembers with their time: the bound would never be reached.
+    /// With a restart window, `max_attempts` must be below the number of timestamps that a slot stores. A
+    /// higher limit would never be reached.
     #[error(
         "max_attempts is {0} with a window, and a slot remembers {SLOT_ATTEMPTS_MAX} ends with their time: choose \
          fewer attempts than that, or leave the window out"
     )]
     AttemptsBeyondWindow(u64),
-    /// A rollback that would roll back.
+    /// The failure action of the rollback policy is `rollback`.
     #[error("failure action rollback is not valid for a rollback: choose pause or continue")]
     RollbackOfRollback,
-    /// A constraint that cannot be read.
+    /// A placement constraint cannot be parsed.
     #[error(transparent)]
     Constraint(#[from] ConstraintError),
-    /// A preference that cannot be read.
+    /// A spread preference cannot be parsed.
     #[error(transparent)]
     Spread(#[from] SpreadError),
-    /// One task per node has that limit by itself.
+    /// A global service sets `max_replicas_per_node`, although it always runs one task per node.
     #[error("max_replicas_per_node is only for replicated services")]
     MaxReplicasOfGlobal,
-    /// A bound on how uneven, and nothing to be even over.
+    /// `max_skew` is set without a spread preference.
     #[error("max_skew needs a label to spread over: add the preference spread=node.labels.NAME")]
     SkewOverNothing,
-    /// The same for a service that is everywhere.
+    /// A global service sets `max_skew`.
     #[error("max_skew is only for replicated services")]
     SkewOfGlobal,
-    /// More is reserved than may be used.
+    /// A reservation exceeds its limit.
     #[error("{what} reserves {reserved} and is limited to {limit}: a reservation is at most the limit")]
     ReservationAboveLimit {
-        /// Which amount.
+        /// The resource and its unit.
         what: &'static str,
-        /// Reserved.
+        /// The reservation.
         reserved: u64,
-        /// Limit.
+        /// The limit.
         limit: u64,
     },
-    /// Less than the Engine takes.
+    /// The memory limit is below the Engine's minimum.
     #[error("memory limit of {0} bytes is too small: at least {MEMORY_LIMIT_MIN_BYTES}")]
     MemoryTooSmall(u64),
-    /// Less than a kernel can divide.
+    /// A CPU amount is below the smallest share that the kernel can allocate.
     #[error(
         "{what} of {found} billionths of a core is too small: at least {NANO_CPUS_MIN}, a thousandth of a core"
     )]
     CpuTooSmall {
-        /// Which value.
+        /// The name of the value.
         what: &'static str,
-        /// What was asked for.
+        /// The requested amount, in billionths of a core.
         found: u64,
     },
-    /// Port zero in the container.
+    /// A published port has container port zero.
     #[error("a published port names no container port: 1 to 65535")]
     NoContainerPort,
-    /// One port of the node for two of the container.
+    /// The same node port is published twice.
     #[error("port {0} is published twice by the same service")]
     PortTwice(u16),
-    /// Every node answers by the virtual IP, which this service does not have.
+    /// Ingress ports need a virtual IP, which a `dnsrr` service does not have.
     #[error(
         "a service with endpoint mode dnsrr cannot publish ingress ports: publish in host mode, or use vip"
     )]
     IngressWithoutVip,
-    /// Every node answers by an address of the task, which one with its host's network, or none, does not have.
+    /// Ingress ports need a task address, which a task on the `host` or `none` network does not have.
     #[error(
         "a service with network {0} cannot publish ingress ports: publish with mode=host, or choose a network of the \
          cluster"
     )]
     IngressWithoutAddress(&'static str),
-    /// A path inside the container that is not absolute.
+    /// A mount destination is not an absolute path.
     #[error("mount destination {0:?} is not an absolute path")]
     RelativeDestination(String),
-    /// A path of the host that is not absolute.
+    /// A bind mount source is not an absolute path.
     #[error("bind source {0:?} is not an absolute path of the host")]
     RelativeSource(String),
-    /// Two things at one place.
+    /// Two mounts, secrets or configs have the same path in the container.
     #[error("{0:?} is mounted twice")]
     MountedTwice(String),
-    /// What the Engine would refuse on every node.
+    /// The Engine would reject an option on every node.
     #[error("{key}: {why}")]
     Engine {
-        /// The key of a Compose file.
+        /// The option's key in a Compose file.
         key: &'static str,
-        /// Why, and what would be right.
+        /// The problem and its remedy.
         why: String,
     },
-    /// An entry without a name.
+    /// An environment variable has no name.
     #[error("environment entry {0:?} has no name: write NAME=value")]
     Environment(String),
 }
 
-/// Checks a specification by itself.
+/// Validates a spec without reference to the cluster state.
 ///
 /// # Errors
-/// The first thing that is wrong, and what would be right.
+/// Returns the first problem found.
 pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     check_name(&spec.name)?;
     if spec.template.container.image.trim().is_empty() {
@@ -181,10 +185,11 @@ pub fn validate(spec: &ServiceSpec) -> Result<(), SpecError> {
     check_container(&spec.template)
 }
 
-/// Every check that a manager makes of a spec without looking at the cluster: that of the API, and [`validate`].
+/// Runs every stateless check that a manager applies to a spec: the wire conversion at the API boundary, then
+/// [`validate`].
 ///
 /// # Errors
-/// The first problem, as a message.
+/// Returns the first problem as a message.
 #[cfg(feature = "wire")]
 pub fn as_request(spec: &ServiceSpec) -> Result<(), String> {
     let decoded = ServiceSpec::try_from(crate::wire::ServiceSpec::from(spec)).map_err(|invalid| {
@@ -195,10 +200,10 @@ pub fn as_request(spec: &ServiceSpec) -> Result<(), String> {
     validate(&decoded).map_err(|error| error.to_string())
 }
 
-/// Checks what a service may become.
+/// Validates an update of an existing service.
 ///
 /// # Errors
-/// When the name or the kind of mode differs.
+/// Fails if the update changes the name or the kind of mode.
 pub fn validate_change(before: &Service, spec: &ServiceSpec) -> Result<(), SpecError> {
     if before.name != spec.name {
         return Err(SpecError::Rename {
@@ -214,10 +219,10 @@ pub fn validate_change(before: &Service, spec: &ServiceSpec) -> Result<(), SpecE
     }
 }
 
-/// Checks a number of replicas.
+/// Validates a replica count.
 ///
 /// # Errors
-/// When there are more than [`REPLICAS_MAX`].
+/// Fails if the count exceeds [`REPLICAS_MAX`].
 pub fn check_replicas(replicas: u64) -> Result<(), SpecError> {
     at_most("replicas", replicas, REPLICAS_MAX)
 }
@@ -363,7 +368,7 @@ fn check_ports(spec: &ServiceSpec) -> Result<(), SpecError> {
     Ok(())
 }
 
-/// Wherever placeholders count on the node.
+/// Validates the placeholders in every field that the agent renders: environment, hostname and mounts.
 fn check_placeholders(container: &ContainerSpec) -> Result<(), SpecError> {
     let of_mounts = container.mounts.iter().flat_map(|mount| {
         let (named, texts): (&String, Vec<&String>) = match &mount.kind {
@@ -429,7 +434,8 @@ fn check_container(template: &TaskTemplate) -> Result<(), SpecError> {
     check_files(container, taken)
 }
 
-/// Secrets and configs: each at a place of its own, which is nobody else's. `taken` are those of the mounts.
+/// Checks that every secret and config has a unique path in the container. `taken` holds the mount
+/// destinations.
 fn check_files(container: &ContainerSpec, mut taken: BTreeSet<String>) -> Result<(), SpecError> {
     let secrets = container
         .secrets
@@ -447,7 +453,8 @@ fn check_files(container: &ContainerSpec, mut taken: BTreeSet<String>) -> Result
     Ok(())
 }
 
-/// The path inside the container; a name alone is one below the usual folder.
+/// Returns the path of a secret or config in the container. An empty or relative target resolves under
+/// `folder`.
 fn seen_at(file: &FileTarget, name: &str, folder: &str) -> String {
     match file.path.as_str() {
         "" => format!("{folder}{name}"),

@@ -1,4 +1,4 @@
-//! Every mistake is refused with its name, and nothing else is.
+//! Tests that validation rejects each kind of invalid spec with a specific error, and accepts valid specs.
 
 use crate::container::{ConfigUse, FileTarget, Mount, MountKind, SecretUse};
 use crate::service::{

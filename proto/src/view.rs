@@ -1,5 +1,8 @@
-//! What a node is told about the cluster's networks, and what changes in that. Values only: managers compute them from
-//! the state, agents carry them out.
+//! Network views: the part of the cluster's network state that one node needs.
+//!
+//! The leader computes a view for each node from the cluster state, and the node's agent configures the
+//! host's networking from it. The agent first receives the full view and then incremental changes. This
+//! module holds only the data types and the functions that compute and apply those changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -15,182 +18,188 @@ use crate::service::{EndpointMode, IngressPort};
 use crate::subnet::Subnet;
 use crate::tunnel_key::TunnelKey;
 
-/// Everything about networks that concerns one node.
+/// The network state that is relevant to one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
-    /// What is the same on all nodes.
+    /// The cluster-wide overlay settings.
     pub overlay: Overlay,
-    /// Which of the peers this node is.
+    /// The node that this view is for.
     pub node: NodeId,
     /// All nodes, including this one. The leader has a view per node, and they share this map.
     pub peers: OrdMap<NodeId, Peer>,
-    /// Networks that this node carries or sends to.
+    /// The networks that this node hosts or sends traffic to.
     pub networks: BTreeMap<NetworkId, Network>,
-    /// Services on those networks, with ready tasks or without.
+    /// The services on those networks, including those without ready tasks.
     pub services: BTreeMap<ServiceId, Service>,
-    /// Tasks of those services.
+    /// The tasks of those services.
     pub endpoints: BTreeMap<TaskId, Endpoint>,
 }
 
-/// Settings of the overlay that all nodes share.
+/// The overlay settings shared by all nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Overlay {
-    /// Where the nodes have their own addresses: its first address plus a node's number is that node's.
+    /// The subnet of the nodes' overlay addresses. A node's address is the network address plus its overlay
+    /// number.
     pub subnet: Subnet,
-    /// VXLAN network identifier.
+    /// The VXLAN network identifier (VNI).
     pub identifier: u32,
-    /// UDP port of the tunnel.
+    /// The UDP port of the VXLAN tunnel.
     pub port: u16,
-    /// In which the nodes have their IPv6 addresses beside those of the subnet; none where the cluster has
-    /// no prefix.
+    /// The prefix from which the nodes' IPv6 overlay addresses are derived. `None` if the cluster has no IPv6
+    /// prefix.
     #[serde(default)]
     pub prefix: Option<Prefix>,
 }
 
-/// A node.
+/// A node in a network view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// From it follow its address and its MAC in the overlay, and its mark.
+    /// The overlay number, which determines the node's overlay address, MAC address and packet mark.
     pub number: OverlayNumber,
-    /// The address at which the other nodes reach it.
+    /// The host address at which other nodes reach the node.
     pub host: Ipv4Addr,
-    /// The name that people know it by.
+    /// The node's display name.
     pub name: String,
-    /// With what it seals what it sends on encrypted networks; none while it has no part in any.
+    /// The node's WireGuard public key. `None` while the node uses no encrypted network.
     #[serde(default)]
     pub key: Option<TunnelKey>,
-    /// Its own IPv6 addresses, from which its programs call; none where it has no IPv6.
+    /// The host's IPv6 addresses, which its processes use as source addresses. `None` if the host has no
+    /// IPv6.
     #[serde(default)]
     pub ipv6: Option<BTreeSet<Ipv6Addr>>,
 }
 
-/// A network of the cluster.
+/// A cluster network in a network view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
-    /// As operators call it, and the Engine.
+    /// The network's name, both for operators and in the Engine.
     pub name: String,
-    /// Its addresses, the same on all nodes.
+    /// The network's subnet, which is the same on all nodes.
     pub subnet: Subnet,
-    /// What nodes have of them for their gateway (the first address) and for containers started by hand: this node's
-    /// own where it carries the network, and everybody's where containers started by hand may join.
+    /// The per-node address blocks, each holding the node's gateway (its first address) and standalone
+    /// containers. Contains this node's block if it hosts the network, and the blocks of all nodes if the
+    /// network is attachable.
     pub blocks: BTreeMap<NodeId, Subnet>,
-    /// Whether its tasks reach what lies outside of the cluster.
+    /// Whether tasks can reach destinations outside the cluster.
     pub outside: Outside,
-    /// Whether its tasks reach each other by address.
+    /// Whether tasks can reach each other by address.
     pub inside: Inside,
-    /// Whether containers started by hand may join.
+    /// Whether standalone containers may attach.
     pub attachable: bool,
-    /// Whether anybody between the nodes could read what its tasks send.
+    /// Whether traffic between nodes is encrypted.
     #[serde(default)]
     pub secrecy: Secrecy,
-    /// In which everybody on it has an IPv6 address beside the IPv4 address; none where it is of IPv4 alone.
+    /// The prefix from which the endpoints' IPv6 addresses are derived. `None` for an IPv4-only network.
     #[serde(default)]
     pub prefix: Option<Prefix>,
 }
 
-/// How packets of a network travel between nodes.
+/// The encryption mode for a network's traffic between nodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Secrecy {
-    /// As they are.
+    /// Traffic is sent unencrypted.
     #[default]
     Open,
-    /// Inside of WireGuard, or not at all.
+    /// Traffic is sent only through WireGuard, with no unencrypted fallback.
     Encrypted,
 }
 
-/// What tasks of a network may reach beyond it.
+/// The access that tasks have to destinations outside their network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outside {
-    /// Whatever the node reaches, and the ports of the cluster.
+    /// Tasks can reach every destination that the node can, and the cluster's published ports.
     Reachable,
-    /// Nothing: an internal network.
+    /// Tasks have no external access: the network is internal.
     Closed,
 }
 
-/// What tasks of a network may reach of it.
+/// The connectivity between tasks on the same network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Inside {
-    /// Each other.
+    /// Tasks can reach each other.
     Together,
-    /// Nobody: the network of those that share none, where published ports lead in and the way out begins.
+    /// Tasks are isolated from each other. This applies to the ingress network, which only provides published
+    /// ports and a default route.
     Apart,
 }
 
-/// A service.
+/// A service in a network view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// Its name.
+    /// The service's name.
     pub name: String,
-    /// What its name resolves to.
+    /// The DNS resolution mode of the name.
     pub mode: EndpointMode,
-    /// Its virtual IPs.
+    /// The virtual IP on each network.
     pub addresses: BTreeMap<NetworkId, Ipv4Addr>,
-    /// Further names on each network that its newest tasks are on; an entry without names where it has none.
+    /// The DNS aliases on each network that the service's newest tasks use. A network without aliases has an
+    /// empty entry.
     pub aliases: BTreeMap<NetworkId, Vec<String>>,
-    /// Ports that every node answers on.
+    /// The ports published on every node.
     pub ports: Vec<IngressPort>,
 }
 
-/// A task.
+/// A task in a network view.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// Whose.
+    /// The service that owns the task.
     pub service: ServiceId,
-    /// Its place in a service that counts them.
+    /// The slot number, if the service is replicated.
     pub slot: Option<u64>,
-    /// Where it runs.
+    /// The node that runs the task.
     pub node: NodeId,
-    /// Its address on each network.
+    /// The task's address on each network.
     pub addresses: BTreeMap<NetworkId, Ipv4Addr>,
-    /// Further names on each network.
+    /// The task's DNS aliases on each network.
     pub aliases: BTreeMap<NetworkId, Vec<String>>,
-    /// On which network published ports lead to it: the one with its way out; none where its service publishes nothing.
+    /// The network on which the routing mesh reaches the task, which is the one with its default route.
+    /// `None` if the service publishes no ports.
     #[serde(default)]
     pub mesh: Option<NetworkId>,
-    /// Whether new connections are for it.
+    /// Whether the task receives new connections.
     pub state: EndpointState,
-    /// Names that resolve to this task alone: its hostname and its short container id.
+    /// The DNS names that resolve only to this task: its hostname and its short container ID.
     #[serde(default)]
     pub names: Vec<String>,
 }
 
-/// Whether an endpoint gets new connections.
+/// Whether an endpoint receives new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EndpointState {
-    /// It does.
+    /// The endpoint receives new connections.
     Ready,
-    /// It has addresses, but gets none: it starts, or it is being taken out.
+    /// The endpoint has addresses but receives no new connections, because it is starting or draining.
     Aside,
 }
 
-/// What leads from one view to a later one. What is to go is named; nothing goes by being left out.
+/// The difference between two views. Removals are explicit; an entry that is not mentioned stays unchanged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ViewChange {
-    /// Whose view.
+    /// The node that the view is for.
     pub node: NodeId,
-    /// What is the same on all nodes, where that changed.
+    /// The overlay settings, if they changed.
     pub overlay: Option<Overlay>,
-    /// Nodes.
+    /// The changes to nodes.
     pub peers: Parts<NodeId, Peer>,
-    /// Networks.
+    /// The changes to networks.
     pub networks: Parts<NetworkId, Network>,
-    /// Services.
+    /// The changes to services.
     pub services: Parts<ServiceId, Service>,
-    /// Tasks.
+    /// The changes to tasks.
     pub endpoints: Parts<TaskId, Endpoint>,
 }
 
-/// What changed of one kind.
+/// The changes to one of a view's maps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parts<K, V> {
-    /// What came or is different.
+    /// The added or modified entries.
     pub changed: BTreeMap<K, V>,
-    /// What is to go.
+    /// The keys of the removed entries.
     pub removed: Vec<K>,
 }
 
 impl View {
-    /// A view of a node that has heard of nobody.
+    /// Creates an empty view.
     #[must_use]
     pub fn new(node: NodeId, overlay: Overlay) -> Self {
         Self {
@@ -203,19 +212,19 @@ impl View {
         }
     }
 
-    /// This node among the peers; none while the managers have not told it its number.
+    /// Returns this node's entry, or `None` if the managers have not sent its overlay number yet.
     #[must_use]
     pub fn this(&self) -> Option<&Peer> {
         self.peers.get(&self.node)
     }
 
-    /// All nodes but this one.
+    /// Returns all nodes except this one.
     pub fn others(&self) -> impl Iterator<Item = &Peer> {
         let others = self.peers.iter().filter(|(id, _)| **id != self.node);
         others.map(|(_, peer)| peer)
     }
 
-    /// What leads from here to `later`.
+    /// Returns the changes that turn this view into `later`.
     #[must_use]
     pub fn change_to(&self, later: &Self) -> ViewChange {
         ViewChange {
@@ -228,7 +237,7 @@ impl View {
         }
     }
 
-    /// The changes that turn this view's peers into `later`.
+    /// Returns the changes that turn this view's peers into `later`.
     #[must_use]
     pub fn peers_change_to(&self, later: &OrdMap<NodeId, Peer>) -> Parts<NodeId, Peer> {
         let mut parts = Parts::default();
@@ -243,7 +252,7 @@ impl View {
         parts
     }
 
-    /// Takes a change in.
+    /// Applies a change to the view.
     pub fn take(&mut self, change: ViewChange) {
         self.overlay = change.overlay.unwrap_or(self.overlay);
         for id in &change.peers.removed {
@@ -257,7 +266,7 @@ impl View {
 }
 
 impl ViewChange {
-    /// A change that changes nothing.
+    /// Creates an empty change.
     #[must_use]
     pub fn none(node: NodeId) -> Self {
         Self {
@@ -270,7 +279,7 @@ impl ViewChange {
         }
     }
 
-    /// All of a view, for a node that has none.
+    /// Creates a change that contains all of `view`, for a node that has no view yet.
     #[must_use]
     pub fn whole(view: &View) -> Self {
         Self {
@@ -286,7 +295,8 @@ impl ViewChange {
         }
     }
 
-    /// The view that a change makes where there was none; none where the change does not say what is the same everywhere.
+    /// Builds a view by applying the change to an empty one. Returns `None` if the change lacks the overlay
+    /// settings.
     #[must_use]
     pub fn into_view(self) -> Option<View> {
         let mut view = View::new(self.node, self.overlay?);
@@ -294,7 +304,7 @@ impl ViewChange {
         Some(view)
     }
 
-    /// Whether it changes nothing.
+    /// Returns whether the change has no effect.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.overlay.is_none()
@@ -306,7 +316,7 @@ impl ViewChange {
 }
 
 impl<K: Ord + Copy, V: Clone + PartialEq> Parts<K, V> {
-    /// What leads from `old` to `new`.
+    /// Returns the changes that turn `old` into `new`.
     #[must_use]
     pub fn between(old: &BTreeMap<K, V>, new: &BTreeMap<K, V>) -> Self {
         let changed = new.iter().filter(|(key, value)| old.get(key) != Some(value));
@@ -317,7 +327,7 @@ impl<K: Ord + Copy, V: Clone + PartialEq> Parts<K, V> {
         }
     }
 
-    /// All there is, for who has nothing.
+    /// Returns changes that add every entry of `all`.
     fn whole(all: &BTreeMap<K, V>) -> Self {
         Self {
             changed: all.clone(),
@@ -325,13 +335,13 @@ impl<K: Ord + Copy, V: Clone + PartialEq> Parts<K, V> {
         }
     }
 
-    /// Whether nothing changed.
+    /// Returns whether there are no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changed.is_empty() && self.removed.is_empty()
     }
 
-    /// Carries it out. What is both removed and changed stays.
+    /// Applies the changes to a map. A key that is both removed and changed stays in the map.
     pub fn put_into(self, all: &mut BTreeMap<K, V>) {
         if all.is_empty() {
             *all = self.changed;

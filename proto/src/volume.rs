@@ -1,4 +1,4 @@
-//! A named local volume and the node that holds it: what binds a task to a node.
+//! Named local volumes. A volume record pins the tasks that use the volume to the node that holds its data.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,20 +6,21 @@ use crate::id::{NodeId, ServiceId, VolumeId};
 use crate::object::Meta;
 use crate::time::Timestamp;
 
-/// Made by the leader when it first places a task with a named local volume.
+/// A named local volume on one node. The leader creates the record when it first places a task that uses the
+/// volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
-    /// Never used again.
+    /// The record's ID. Never reused.
     pub id: VolumeId,
-    /// Version and cause.
+    /// The version and the cause of the last change.
     pub meta: Meta,
-    /// Name on the node's Engine.
+    /// The volume's name in the node's Engine.
     pub name: String,
     /// The node that holds the data.
     pub node: NodeId,
-    /// The service whose data it is; global services have one per node.
+    /// The service that owns the data. A global service has one record per node.
     pub service: ServiceId,
-    /// When a backup was last brought to it there.
+    /// The time at which a backup was last restored into the volume on this node.
     #[serde(default)]
     pub restored_at: Option<Timestamp>,
     /// A move to another node that is in progress or has failed.
@@ -36,23 +37,23 @@ pub struct Relocation {
     pub to: NodeId,
     /// Whether the source is deleted after the copy.
     pub remove_source: bool,
-    /// How far the move is.
+    /// The progress of the move.
     pub state: RelocationState,
 }
 
-/// How far the move of a volume is. A move that succeeds leaves no record.
+/// The progress of a volume move. A successful move leaves no record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RelocationState {
     /// The volume's tasks stop, and then its files are copied.
     Copying,
     /// The volume is on the destination, and the source is being deleted.
     RemovingSource,
-    /// The move ended with this error. [`Volume::node`] is where the data is.
+    /// The move failed with this error. The data is on [`Volume::node`].
     Failed(String),
 }
 
 impl Volume {
-    /// One that no backup was brought to.
+    /// Creates a record for a volume that has not been restored or moved.
     #[must_use]
     pub fn new(id: VolumeId, name: &str, node: NodeId, service: ServiceId) -> Self {
         Self {
@@ -66,7 +67,8 @@ impl Volume {
         }
     }
 
-    /// The move that is copying this volume now. No task may use the volume meanwhile.
+    /// Returns the move that is currently copying this volume, if any. No task may use the volume during the
+    /// copy.
     #[must_use]
     pub fn copying(&self) -> Option<&Relocation> {
         self.relocation

@@ -1,7 +1,13 @@
-//! The generated messages and services of `shoal/v1/*.proto`, and their way from and to the domain types.
+//! The gRPC messages and services generated from `shoal/v1/*.proto`, and their conversions to and from the
+//! domain types.
 //!
-//! Named only at the doors: here, in the gRPC handlers and in the two gRPC clients. What comes in is checked once, in
-//! the `TryFrom` of its message: formats and limits of single values. What concerns the state is checked elsewhere.
+//! Wire types appear only at the API boundary: in this module, in the gRPC handlers and in the two gRPC
+//! clients. Each incoming message is validated once, in its `TryFrom` conversion, which checks the format and
+//! limits of individual values. Checks that need the cluster state happen later.
+//!
+//! ```text
+//! bytes -> StrictCodec (rejects unknown fields in requests) -> wire type -> TryFrom (validates) -> domain type
+//! ```
 
 mod convert;
 mod redact;

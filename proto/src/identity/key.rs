@@ -1,6 +1,7 @@
-//! Private keys (P-256) and certificate requests.
+//! P-256 private keys and certificate signing requests (CSRs).
 //!
-//! A request carries the public key and proves possession of it; it claims no name, because none would be believed.
+//! A CSR carries the public key and proves possession of the private key. Its subject is empty, because the
+//! CA assigns the identity and would not trust a requested one.
 
 use rcgen::{CertificateParams, DistinguishedName, PublicKeyData};
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -8,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::digest::Digest;
 
-/// A key could not be made, read or used.
+/// A failure to generate, parse or sign with a private key.
 #[derive(Debug, thiserror::Error)]
 #[error("private key: {what}")]
 pub struct KeyError {
@@ -17,7 +18,8 @@ pub struct KeyError {
     source: rcgen::Error,
 }
 
-/// A P-256 private key. Its bytes are wiped when it goes, and never printed.
+/// A P-256 private key. Its `Debug` output shows only the public key digest, and its PEM and DER exports are
+/// zeroized on drop.
 pub struct PrivateKey {
     pair: rcgen::KeyPair,
 }
@@ -29,10 +31,10 @@ impl std::fmt::Debug for PrivateKey {
 }
 
 impl PrivateKey {
-    /// A new key from the system's random numbers.
+    /// Generates a key from the system's random number generator.
     ///
     /// # Errors
-    /// When the system has no random numbers.
+    /// Fails if the random number generator is unavailable.
     pub fn generate() -> Result<Self, KeyError> {
         let pair =
             rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(|source| KeyError {
@@ -42,10 +44,10 @@ impl PrivateKey {
         Ok(Self { pair })
     }
 
-    /// Reads PKCS#8 PEM.
+    /// Parses a key from PKCS#8 PEM.
     ///
     /// # Errors
-    /// When the text is no P-256 key.
+    /// Fails if the input is not a P-256 key.
     pub fn from_pem(pem: &str) -> Result<Self, KeyError> {
         let pair = rcgen::KeyPair::from_pkcs8_pem_and_sign_algo(pem, &rcgen::PKCS_ECDSA_P256_SHA256)
             .map_err(|source| KeyError {
@@ -55,10 +57,10 @@ impl PrivateKey {
         Ok(Self { pair })
     }
 
-    /// Reads PKCS#8 DER.
+    /// Parses a key from PKCS#8 DER.
     ///
     /// # Errors
-    /// When the bytes are no P-256 key.
+    /// Fails if the input is not a P-256 key.
     pub fn from_der(der: &[u8]) -> Result<Self, KeyError> {
         let der = PrivatePkcs8KeyDer::from(der);
         let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&der, &rcgen::PKCS_ECDSA_P256_SHA256)
@@ -69,28 +71,29 @@ impl PrivateKey {
         Ok(Self { pair })
     }
 
-    /// PKCS#8 PEM.
+    /// Encodes the key as PKCS#8 PEM.
     #[must_use]
     pub fn to_pem(&self) -> Zeroizing<String> {
         Zeroizing::new(self.pair.serialize_pem())
     }
 
-    /// PKCS#8 DER.
+    /// Encodes the key as PKCS#8 DER.
     #[must_use]
     pub fn to_der(&self) -> Zeroizing<Vec<u8>> {
         Zeroizing::new(self.pair.serialize_der())
     }
 
-    /// SHA-256 of the public key (SubjectPublicKeyInfo, DER): what the state records of a key.
+    /// Returns the SHA-256 digest of the public key (DER SubjectPublicKeyInfo). The cluster state identifies
+    /// keys by this digest.
     #[must_use]
     pub fn public_digest(&self) -> Digest {
         Digest::of(&self.pair.subject_public_key_info())
     }
 
-    /// A PKCS#10 request, DER, with an empty subject.
+    /// Creates a DER-encoded PKCS#10 CSR with an empty subject.
     ///
     /// # Errors
-    /// When signing fails.
+    /// Fails if the CSR cannot be signed.
     pub fn request(&self) -> Result<Vec<u8>, KeyError> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
@@ -101,7 +104,7 @@ impl PrivateKey {
         Ok(request.der().to_vec())
     }
 
-    /// The signer, for the certificate authority.
+    /// Returns the key pair, which the CA needs to sign certificates.
     #[must_use]
     pub const fn signer(&self) -> &rcgen::KeyPair {
         &self.pair

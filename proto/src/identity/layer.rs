@@ -1,4 +1,7 @@
-//! The call table, in front of every service: asks who is calling, decides, and hands the handler its [`Caller`].
+//! Authorization middleware for all gRPC services.
+//!
+//! Identifies the caller of each request, checks it against the call table, and passes the resulting
+//! [`Caller`] to the handler in the request's extensions.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,20 +20,22 @@ use super::peer::{Caller, Peer, Validity, Who};
 use super::signed_at::SignedAt;
 use crate::digest::Digest;
 
-/// What the state knows of certificates' holders, now. Asked at every call: a role that was taken away is gone at once.
+/// Looks up certificate holders in the current cluster state. The lookup runs on every request, so revoking a
+/// role takes effect immediately.
 pub trait Members: Send + Sync + 'static {
-    /// The standing of `identity`, which showed the key with this digest in a certificate of that moment.
+    /// Returns the membership status of `identity`, given the public key digest and the signing position of
+    /// the certificate that it presented.
     fn standing(&self, identity: &Identity, key: &Digest, signed_at: SignedAt) -> Standing;
 }
 
-/// Guards every service it is put around.
+/// A tower layer that authorizes every request against the call table.
 #[derive(Clone)]
 pub struct CallTableLayer {
     members: Arc<dyn Members>,
 }
 
 impl CallTableLayer {
-    /// Asks `members` for standings.
+    /// Creates a layer that looks up callers in `members`.
     #[must_use]
     pub fn new(members: Arc<dyn Members>) -> Self {
         Self { members }
@@ -54,7 +59,7 @@ impl<S> Layer<S> for CallTableLayer {
     }
 }
 
-/// A service behind the call table.
+/// A service wrapped by the authorization layer.
 #[derive(Clone)]
 pub struct Guarded<S> {
     inner: S,
@@ -131,7 +136,8 @@ impl<S> Guarded<S> {
             return Err(Status::unavailable(Denied::Unknown.to_string()));
         }
         if standing != Standing::Current || direct.validity != Validity::Valid {
-            // The client may try another manager: this one has just been demoted, most likely.
+            // The forwarding manager was most likely just demoted. `Unavailable` lets the client retry with
+            // another manager.
             return Err(Status::unavailable(
                 "forwarded call refused: the forwarding manager is not a current member",
             ));
@@ -143,7 +149,8 @@ impl<S> Guarded<S> {
     }
 }
 
-/// Says in a status's metadata why a call was refused, for programs: `removed`, `expired`, `superseded`, ….
+/// The gRPC metadata key for the machine-readable reason of a denial, such as `removed`, `expired` or
+/// `superseded`.
 pub const DENIED: &str = "shoal-denied";
 
 fn refuse(method: &str, caller: &Caller, denied: Denied) -> Status {
@@ -168,7 +175,8 @@ fn refuse(method: &str, caller: &Caller, denied: Denied) -> Status {
     status
 }
 
-/// Whether a call failed because the caller's membership has ended: the daemon says so once and exits with its own code.
+/// Returns whether a request was denied because the caller was removed from the cluster. A daemon then logs
+/// this once and exits with a dedicated exit code.
 #[must_use]
 pub fn is_removed(status: &Status) -> bool {
     status
@@ -177,7 +185,8 @@ pub fn is_removed(status: &Status) -> bool {
         .is_some_and(|word| word == "removed")
 }
 
-/// Whether a call failed because the caller's certificate has expired: renewing is what is left.
+/// Returns whether a request was denied because the caller's certificate has expired. The caller must renew
+/// it first.
 #[must_use]
 pub fn is_expired(status: &Status) -> bool {
     status

@@ -1,14 +1,14 @@
-//! The machine this program runs on, as a digest of its machine-id; the id itself is not spread.
+//! Host identification. Uses a digest of the machine ID, so that the ID itself never leaves the host.
 
 use std::path::Path;
 
 use crate::digest::Digest;
 
-/// Where Linux keeps it.
+/// The path of the machine ID on Linux.
 pub const MACHINE_ID_FILE: &str = "/etc/machine-id";
 
-/// The digest of the id in this file; none where there is no such file, or it is empty (a machine image before its first
-/// boot).
+/// Returns the digest of the machine ID in `file`. Returns `None` if the file is unreadable, empty or
+/// uninitialized, as in a machine image before its first boot.
 #[must_use]
 pub fn machine_digest(file: &Path) -> Option<Digest> {
     let text = std::fs::read_to_string(file).ok()?;

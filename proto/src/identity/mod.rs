@@ -1,6 +1,26 @@
-//! Who am I, and who is calling: certificates, keys, TLS that can be swapped while running, join tokens, the call table.
+//! Authentication and authorization: certificates, keys, mutual TLS, join tokens and the call table.
 //!
-//! The only place that knows TLS. Certificates name cluster, id and role, never an address.
+//! This is the only module that handles TLS. The cluster has its own certificate authority (CA), which issues
+//! a certificate to each agent, manager and operator. A certificate contains the cluster ID, the holder's ID
+//! and the holder's role. It never contains an address, so peers are verified by identity instead of by
+//! hostname.
+//!
+//! A new member starts with a join token. The token pins the root certificate by its digest, so the member
+//! authenticates the manager before it sends the token's secret. After a renewal, credentials are swapped in
+//! place without a restart.
+//!
+//! Every incoming request passes three checks:
+//!
+//! ```text
+//! TLS handshake  verifies the chain and the cluster ID of the client certificate, if there is one
+//!      |
+//! call table     checks the method against the caller's role, expiry and current membership
+//!      |
+//! handler        checks that a node acts only on its own behalf
+//! ```
+//!
+//! The handshake accepts anonymous clients and expired client certificates, because joining and renewal need
+//! them. The call table restricts both, and denies every method that it does not list.
 
 mod accept;
 mod address;
@@ -24,9 +44,9 @@ mod signed_at;
 mod token;
 mod verify;
 
-// On disk. A `Folder` is a host's (or a context's) identity folder: `folder.membership(machine)` says which cluster and
-// node, `folder.credentials(Role::Worker)` loads the agent's `Credentials`, `folder.write_identity(…)` writes them;
-// `machine_digest` binds them to the host.
+// Storage. A `Folder` is the identity directory of a host or a CLI context. `folder.membership(machine)`
+// returns the cluster and node, `folder.credentials(Role::Worker)` loads the agent's `Credentials`, and
+// `folder.write_identity(…)` stores them. `machine_digest` binds the identity to the host.
 pub use certificate::{BACK_DATED_MS, Certificate, MalformedCertificate, Root, Roots};
 pub use folder::{FORMAT, Folder, FolderError, Former, MANAGERS_MAX, Membership};
 pub use key::{KeyError, PrivateKey};
@@ -34,30 +54,37 @@ pub use machine::{MACHINE_ID_FILE, machine_digest};
 pub use name::{Expect, Identity, InvalidRole, Role, Subject};
 pub use signed_at::SignedAt;
 
-// Running. Wrap credentials once, `LiveCredentials::new(credentials)`, and clone that everywhere; after a renewal
-// `live.swap(new)`: new connections use the new certificate. `Certificate::renew_at` says when.
+// Renewal. Wrap the credentials once with `LiveCredentials::new(credentials)` and share clones of the result.
+// After a renewal, `live.swap(new)` makes new connections use the new certificate. `Certificate::renew_at`
+// returns the renewal time.
 pub use credentials::{Credentials, CredentialsError, LiveCredentials};
 
-// Dialling. `dial(addr, Expect::manager(cluster).node(id), &live).await?` is a tonic `Channel`; leave `.node(…)` out when any
-// manager will do. `dial_lazy` connects at the first call. `dial_local(socket)` is a daemon's own socket.
+// Clients. `dial(addr, Expect::manager(cluster).node(id), &live).await?` returns a tonic `Channel`; omit
+// `.node(…)` to accept any manager. `dial_lazy` connects on the first request. `dial_local(socket)` connects
+// to a daemon's Unix socket.
 #[cfg(unix)]
 pub use dial::dial_local;
 pub use dial::{CONNECT_TIMEOUT, DialError, KEEP_ALIVE, Pinned, dial, dial_lazy, dial_pinned, refusal};
 pub use verify::VerifyError;
 
-// Joining. `join(addr, &token, Role::Worker, Applicant { … }, sibling).await?` gives credentials, managers and warnings;
-// `renew(channel, &credentials)` gives fresh ones. A manager's place in the Raft group: `ask_for_place`, `give_up_place`.
+// Joining. `join(addr, &token, Role::Worker, Applicant { … }, sibling).await?` returns credentials, manager
+// addresses and warnings. `renew(channel, &credentials)` returns new credentials. A manager joins and leaves
+// the Raft group with `ask_for_place` and `give_up_place`.
 #[cfg(feature = "wire")]
 pub use join::{Applicant, JoinError, Joined, accept_renewal, join, join_through, reconnect, renew, renewal};
 #[cfg(feature = "wire")]
 pub use place::{ask_for_place, give_up_place};
 pub use token::{InvalidToken, JoinToken, SECRET_LEN};
 
-// Accepting. `accept(listener, &live, AcceptLimits::default(), watchman, stop)` is the `incoming` of tonic's `serve_with_incoming`;
-// put `CallTableLayer` on the builder. For a unix socket wrap each connection in `LocalConn`. Handlers get the caller with
-// `Caller::from_request(&request)?`; a worker's node is `caller.node()?`, checked with `caller.must_be(node)?`. To pass a
-// call on to the leader: `request.metadata_mut().insert(FORWARDED_FOR, caller.to_forwarded())`, dialled as a manager.
-// Refused calls carry why in their metadata (`DENIED`): `is_removed`, `is_expired`.
+// Servers.
+//
+// - Pass `accept(listener, &live, AcceptLimits::default(), watchman, stop)` to tonic's `serve_with_incoming`,
+//   and add `CallTableLayer` to the builder. For a Unix socket, wrap each connection in `LocalConn`.
+// - A handler gets the caller from `Caller::from_request(&request)?`. `caller.node()?` returns an agent's
+//   node, and `caller.must_be(node)?` verifies it.
+// - To forward a request to the leader, connect as a manager and call
+//   `request.metadata_mut().insert(FORWARDED_FOR, caller.to_forwarded())`.
+// - A denial carries its reason in the `DENIED` metadata; see `is_removed` and `is_expired`.
 pub use accept::{AcceptLimits, Conn, TurnedAway, Watchman, accept};
 pub use address::{DEFAULT_PORT, with_port};
 pub use call_table::{Allow, Denied, Row, Standing, TABLE, decide, find};

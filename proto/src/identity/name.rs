@@ -1,6 +1,6 @@
-//! Who a certificate says its holder is, and whom a dialler meant to reach.
+//! The identity in a certificate, and the identity that a client expects of a server.
 //!
-//! Names only: nothing here reads a certificate or trusts one.
+//! These are plain values. Certificates are parsed and verified in other modules.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,28 +10,28 @@ use serde::{Deserialize, Serialize};
 use crate::digest::Digest;
 use crate::id::{ClusterId, IdText, NodeId, OperatorId};
 
-/// What a certificate lets its holder be. Written by the managers only, never taken from a request.
+/// The role that a certificate grants. Managers assign it; it is never copied from a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// A host's agent.
+    /// The agent on a host.
     Worker,
-    /// A host's manager.
+    /// The manager on a host.
     Manager,
-    /// A person or a program that gives orders.
+    /// A user or program that administers the cluster.
     Operator,
 }
 
-/// A text is no role.
+/// A string that is not a role name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a role: expected worker, manager or operator")]
 pub struct InvalidRole(pub String);
 
 impl Role {
-    /// All roles, in the order of their names in the documentation.
+    /// All roles, in the order in which the documentation lists them.
     pub const ALL: [Self; 3] = [Self::Worker, Self::Manager, Self::Operator];
 
-    /// The word in certificates, tokens and file names.
+    /// Returns the name used in certificates, join tokens and file names.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -58,22 +58,22 @@ impl FromStr for Role {
     }
 }
 
-/// A role together with the id that holds it.
+/// The holder of a certificate: a role and an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Subject {
     /// The agent of a node.
     Worker(NodeId),
     /// The manager of a node.
     Manager(NodeId),
-    /// An operator.
+    /// A user or program that administers the cluster.
     Operator(OperatorId),
 }
 
 impl Subject {
-    /// Reads a role and the id in its certificate together.
+    /// Builds a subject from the role and the ID in a certificate.
     ///
     /// # Errors
-    /// When the text is not an id.
+    /// Fails if `id` is not a valid ID.
     pub fn new(role: Role, id: &str) -> Result<Self, crate::id::InvalidId> {
         Ok(match role {
             Role::Worker => Self::Worker(id.parse()?),
@@ -82,7 +82,7 @@ impl Subject {
         })
     }
 
-    /// The role.
+    /// Returns the subject's role.
     #[must_use]
     pub const fn role(&self) -> Role {
         match self {
@@ -92,7 +92,7 @@ impl Subject {
         }
     }
 
-    /// The node, unless this is an operator.
+    /// Returns the node ID, or `None` for an operator.
     #[must_use]
     pub const fn node(&self) -> Option<NodeId> {
         match self {
@@ -101,7 +101,7 @@ impl Subject {
         }
     }
 
-    /// The id's 25 characters.
+    /// Returns the ID in its 25-character text form.
     #[must_use]
     pub fn id(&self) -> IdText {
         match self {
@@ -117,23 +117,23 @@ impl fmt::Display for Subject {
     }
 }
 
-/// What a certificate says: the cluster (O), the id (CN) and the role (OU). Never an address.
+/// The identity in a certificate's subject: cluster (O), ID (CN) and role (OU). It never includes an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Identity {
-    /// The cluster it belongs to.
+    /// The cluster that issued the certificate.
     pub cluster: ClusterId,
-    /// Whose it is.
+    /// The certificate's holder.
     pub subject: Subject,
 }
 
 impl Identity {
-    /// The role.
+    /// Returns the holder's role.
     #[must_use]
     pub const fn role(&self) -> Role {
         self.subject.role()
     }
 
-    /// The node, unless this is an operator.
+    /// Returns the holder's node ID, or `None` for an operator.
     #[must_use]
     pub const fn node(&self) -> Option<NodeId> {
         self.subject.node()
@@ -146,7 +146,8 @@ impl fmt::Display for Identity {
     }
 }
 
-/// Whom a dialler means to reach. Checked against the certificate at the other end, in the handshake.
+/// The identity that a client expects of a server. The TLS handshake checks it against the server's
+/// certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Expect {
     pub(super) cluster: ClusterId,
@@ -155,22 +156,22 @@ pub struct Expect {
     pub(super) expired: Expired,
 }
 
-/// What the dialler does with a certificate that is past its time.
+/// A client's policy for an expired server certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expired {
     Refuse,
-    /// Goes on when the public key is the recorded one, or the one that is to follow it.
+    /// Accepts the certificate if its public key is the recorded key or the pending next key.
     AcceptKey(Digest, Option<Digest>),
 }
 
 impl Expect {
-    /// Any manager of this cluster.
+    /// Expects any manager of `cluster`.
     #[must_use]
     pub const fn manager(cluster: ClusterId) -> Self {
         Self::role(cluster, Role::Manager)
     }
 
-    /// Anyone of this cluster who holds this role.
+    /// Expects any member of `cluster` with `role`.
     #[must_use]
     pub const fn role(cluster: ClusterId, role: Role) -> Self {
         Self {
@@ -181,15 +182,18 @@ impl Expect {
         }
     }
 
-    /// This node and no other.
+    /// Restricts the expectation to one node.
     #[must_use]
     pub const fn node(mut self, node: NodeId) -> Self {
         self.node = Some(node);
         self
     }
 
-    /// Goes on although the certificate has expired, if its public key is one of these, which the state has recorded. For
-    /// manager to manager Raft only: a cluster that was off for longer than its certificates live must come back.
+    /// Accepts an expired certificate if its public key is `recorded` or `next`, both taken from the cluster
+    /// state.
+    ///
+    /// Use this only for Raft connections between managers. It lets a cluster restart after being offline for
+    /// longer than the certificate lifetime.
     #[must_use]
     pub const fn even_expired_with_key(mut self, recorded: Digest, next: Option<Digest>) -> Self {
         self.expired = Expired::AcceptKey(recorded, next);

@@ -1,6 +1,6 @@
-//! Who is calling: facts of the connection, and of the request that came over it.
+//! The authenticated identity of a connection and of each request on it.
 //!
-//! A handler finds a [`Caller`] in every request's extensions; the call table has let it through already.
+//! The authorization layer puts a [`Caller`] into the extensions of every request that it allows.
 
 use std::net::SocketAddr;
 
@@ -14,42 +14,43 @@ use crate::digest::Digest;
 use crate::id::NodeId;
 use crate::object::Actor;
 
-/// What the connection proved. Put into every request's extensions by tonic.
+/// The authenticated remote end of a connection. tonic adds it to the extensions of every request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
-    /// Over TLS.
+    /// A TLS connection.
     Tls {
-        /// Where from.
+        /// The client's address.
         address: SocketAddr,
-        /// What was shown, chain and cluster checked.
+        /// The client certificate, if any. Its chain and cluster ID have been verified.
         shown: Option<Shown>,
     },
-    /// Over the daemon's own socket: whoever the file's mode lets in.
+    /// A connection to the daemon's Unix socket. The socket's file mode controls access.
     Local {
-        /// The other process's user.
+        /// The user ID of the client process.
         uid: Option<u32>,
     },
 }
 
-/// A certificate as the handshake found it.
+/// The client certificate presented in a TLS handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shown {
-    /// Who.
+    /// The identity in the certificate's subject.
     pub identity: Identity,
-    /// SHA-256 of the public key.
+    /// The SHA-256 digest of the public key.
     pub key: Digest,
-    /// Where the log stood when it was signed.
+    /// The Raft log position at which the certificate was signed.
     pub signed_at: SignedAt,
-    /// In its time or past it, when the connection was made.
+    /// Whether the certificate had expired when the connection was established.
     pub validity: Validity,
 }
 
-/// Whether a certificate was in its time.
+/// The expiry status of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Validity {
-    /// In its time.
+    /// The certificate has not expired.
     Valid,
-    /// Past it: the call table lets it do two things, if its key is the recorded one.
+    /// The certificate has expired. The call table allows only renewal and Raft requests, and only with the
+    /// recorded key.
     Expired,
 }
 
@@ -69,39 +70,40 @@ impl Shown {
     }
 }
 
-/// Who is asking.
+/// The authenticated identity of a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Who {
-    /// Somebody without a certificate.
+    /// A client without a certificate.
     Anonymous,
-    /// Somebody with a certificate of this cluster.
+    /// A client with a certificate of this cluster.
     Member(Identity),
-    /// A process on the manager's own host, through its socket.
+    /// A process on the manager's host, connected to its Unix socket.
     Local {
-        /// Its user, where the system tells.
+        /// The user ID of the process, if the operating system reports it.
         uid: Option<u32>,
     },
 }
 
-/// Who is asking, and how they came.
+/// The sender of a request, and the route by which the request arrived.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// Who.
+    /// The caller's identity.
     pub who: Who,
-    /// SHA-256 of the public key of the certificate shown.
+    /// The SHA-256 digest of the public key in the caller's certificate.
     pub key: Option<Digest>,
-    /// Where the log stood when that certificate was signed.
+    /// The Raft log position at which the caller's certificate was signed.
     pub signed_at: SignedAt,
-    /// Whether that certificate was in its time.
+    /// Whether the caller's certificate has expired.
     pub validity: Validity,
-    /// Where from, over TLS. For a forwarded call: the forwarding manager's address.
+    /// The remote address of the TLS connection. For a forwarded request, this is the forwarding manager's
+    /// address.
     pub address: Option<SocketAddr>,
-    /// The manager that passed the call on.
+    /// The manager that forwarded the request, if any.
     pub via: Option<NodeId>,
 }
 
 impl Caller {
-    /// The caller as the connection shows it.
+    /// Returns the direct caller on a connection.
     #[must_use]
     pub fn of(peer: &Peer) -> Self {
         let mut caller = Self {
@@ -127,10 +129,10 @@ impl Caller {
         caller
     }
 
-    /// The caller of a request that went through the call table.
+    /// Returns the caller that the authorization layer attached to `request`.
     ///
     /// # Errors
-    /// `Internal` when the request did not: the service was mounted without the layer.
+    /// Returns `Internal` if the service was mounted without the layer.
     pub fn from_request<T>(request: &tonic::Request<T>) -> Result<&Self, Status> {
         request
             .extensions()
@@ -138,7 +140,7 @@ impl Caller {
             .ok_or_else(|| Status::internal("the call did not pass the call table: nobody is let through"))
     }
 
-    /// The certificate's identity.
+    /// Returns the identity in the caller's certificate, if it has one.
     #[must_use]
     pub const fn identity(&self) -> Option<&Identity> {
         match &self.who {
@@ -147,26 +149,26 @@ impl Caller {
         }
     }
 
-    /// The role in the certificate.
+    /// Returns the role in the caller's certificate, if it has one.
     #[must_use]
     pub fn role(&self) -> Option<Role> {
         self.identity().map(Identity::role)
     }
 
-    /// The node that speaks. A worker speaks only of this one.
+    /// Returns the caller's node ID. An agent may act only on behalf of this node.
     ///
     /// # Errors
-    /// `PermissionDenied` when the caller is no node.
+    /// Returns `PermissionDenied` if the caller is not a node.
     pub fn node(&self) -> Result<NodeId, Status> {
         self.identity()
             .and_then(Identity::node)
             .ok_or_else(|| Status::permission_denied("only a node may call this"))
     }
 
-    /// Checks that a node speaks of itself.
+    /// Verifies that the caller is `node`.
     ///
     /// # Errors
-    /// `PermissionDenied`, naming both nodes.
+    /// Returns `PermissionDenied` otherwise. The message names both nodes.
     pub fn must_be(&self, node: NodeId) -> Result<(), Status> {
         let caller = self.node()?;
         if caller == node {
@@ -177,7 +179,7 @@ impl Caller {
         )))
     }
 
-    /// Who caused what this call changes, for the object's `cause`.
+    /// Returns the actor to record in the `cause` of objects that this request changes.
     #[must_use]
     pub fn actor(&self) -> Actor {
         match &self.who {
@@ -191,14 +193,14 @@ impl Caller {
     }
 }
 
-/// A unix socket's connection, for the daemon's local API.
+/// A Unix socket connection to the daemon's local API.
 #[cfg(unix)]
 #[derive(Debug)]
 pub struct LocalConn(tokio::net::UnixStream);
 
 #[cfg(unix)]
 impl LocalConn {
-    /// Takes an accepted connection.
+    /// Wraps an accepted connection.
     #[must_use]
     pub const fn new(stream: tokio::net::UnixStream) -> Self {
         Self(stream)

@@ -1,4 +1,5 @@
-//! A manager's way into the Raft group and out of it, as it asks for it. Whether it may is the managers' to say.
+//! Client requests with which a manager joins or leaves the Raft group. The existing managers decide whether
+//! to allow them.
 
 use tonic::Status;
 use tonic::transport::Channel;
@@ -6,11 +7,12 @@ use tonic::transport::Channel;
 use crate::wire::ca_client::CaClient;
 use crate::wire::{JoinRaftRequest, LeaveRaftRequest};
 
-/// Asks for a place in the group under the number that this manager's log has given it, reached at `advertise`
-/// (host:port). Asking again for a place one has is fine. Answers with host:port of every manager.
+/// Requests Raft membership under `raft_id`, the ID stored with this manager's log. `advertise` is the
+/// `host:port` at which peers reach this manager. The request is idempotent. Returns the `host:port` of every
+/// manager.
 ///
 /// # Errors
-/// What the managers say; see [`super::is_removed`] and [`super::DENIED`].
+/// Returns the managers' error status; see [`super::is_removed`] and [`super::DENIED`].
 pub async fn ask_for_place(channel: Channel, advertise: &str, raft_id: u64) -> Result<Vec<String>, Status> {
     let request = JoinRaftRequest {
         advertise: advertise.to_owned(),
@@ -23,10 +25,10 @@ pub async fn ask_for_place(channel: Channel, advertise: &str, raft_id: u64) -> R
         .managers)
 }
 
-/// Gives the place back, where a quorum stays without it.
+/// Requests removal from the Raft group. This succeeds only if the remaining managers keep a quorum.
 ///
 /// # Errors
-/// What the managers say.
+/// Returns the managers' error status.
 pub async fn give_up_place(channel: Channel) -> Result<(), Status> {
     CaClient::new(channel).leave_raft(LeaveRaftRequest {}).await?;
     Ok(())

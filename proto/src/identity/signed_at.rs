@@ -1,18 +1,22 @@
-//! Where the log stood when a certificate was signed: a manager that has not come so far cannot judge its key.
+//! The Raft log position at which a certificate was signed.
+//!
+//! A manager that has not applied the log up to this position may not know the certificate's key yet, so it
+//! must not reject the key as superseded.
 
 use std::fmt;
 
-/// A place in the history of a cluster. Zero for a certificate that does not say: every state may judge that.
+/// A position in a cluster's history. It is zero for a certificate without this attribute, which any manager
+/// can check regardless of its applied index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SignedAt {
-    /// Counts first: a recovery gives out indexes again.
+    /// The cluster's incarnation. It is compared first, because a recovery reuses log indexes.
     pub incarnation: u64,
-    /// Of the last entry that the signer had applied.
+    /// The index of the last entry that the signing manager had applied.
     pub index: u64,
 }
 
 impl SignedAt {
-    /// The part of a subject that holds it: `description` of X.520.
+    /// The OID of the subject attribute that stores the position: X.520 `description`.
     pub const ATTRIBUTE: [u64; 4] = [2, 5, 4, 13];
 
     pub(super) fn parse(text: &str) -> Option<Self> {

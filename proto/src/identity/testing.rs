@@ -1,4 +1,4 @@
-//! A certificate authority for tests, that signs anything.
+//! A test certificate authority that signs any identity.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ impl TestCa {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        // The same name for all: a foreign authority is told by its key.
+        // All test CAs share one name, so a foreign CA can be detected only by its key.
         params.distinguished_name.push(DnType::CommonName, "shoal root");
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         let root = Root::from_der(params.self_signed(&key).unwrap().der()).unwrap();
@@ -50,7 +50,7 @@ impl TestCa {
         }
     }
 
-    /// Valid from an hour ago for an hour.
+    /// Issues credentials that are valid from one hour ago until one hour from now.
     pub(crate) fn issue(&self, subject: Subject) -> Credentials {
         let now = clock::now().as_ms();
         self.issue_between(subject, now - HOUR_MS, now + HOUR_MS)

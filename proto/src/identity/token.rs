@@ -1,7 +1,7 @@
 //! Join tokens: `SHOAL-1-<digest of the root certificate>-<role>-<secret>`.
 //!
-//! The digest is for whoever joins, who checks it before the secret leaves the host. Making and judging secrets is the
-//! managers' part, not this file's.
+//! The joining host verifies the manager's root certificate against the digest before it sends the secret.
+//! This module only formats and parses tokens; the managers generate and verify the secrets.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,30 +13,30 @@ use zeroize::Zeroizing;
 use super::name::Role;
 use crate::digest::Digest;
 
-/// Bytes in a token's secret.
+/// The length of a token's secret, in bytes.
 pub const SECRET_LEN: usize = 20;
 const PREFIX: &str = "SHOAL-1";
 
-/// A text is no join token. The text is not repeated: it may be most of a secret.
+/// A failure to parse a join token. The error omits the input, which may contain most of a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidToken {
-    /// Another kind of text.
+    /// The input does not have the format of a join token.
     #[error(
         "not a join token: expected SHOAL-1-<digest>-<role>-<secret>, as `shoal cluster join-token` prints it"
     )]
     Shape,
-    /// A Swarm token.
+    /// The input is a Docker Swarm token.
     #[error("this is a docker swarm token; ask the cluster for one with `shoal cluster join-token`")]
     Swarm,
-    /// A later version of us wrote it.
+    /// The token uses the format of a newer Shoal release.
     #[error("the join token has a newer format than this program knows (1): upgrade this host first")]
     Newer,
-    /// One of its parts is broken.
+    /// The named part of the token is malformed.
     #[error("the join token's {0} is damaged: was it copied whole?")]
     Part(&'static str),
 }
 
-/// A join token. Prints itself only where `reveal` is called.
+/// A join token. Only `reveal` returns its full text; `Debug` omits the secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     root: Digest,
@@ -51,7 +51,7 @@ impl fmt::Debug for JoinToken {
 }
 
 impl JoinToken {
-    /// Puts a token together.
+    /// Builds a token from its parts.
     #[must_use]
     pub fn new(root: Digest, role: Role, secret: [u8; SECRET_LEN]) -> Self {
         Self {
@@ -61,25 +61,26 @@ impl JoinToken {
         }
     }
 
-    /// The digest of the root certificate to expect.
+    /// Returns the digest of the expected root certificate.
     #[must_use]
     pub const fn root(&self) -> Digest {
         self.root
     }
 
-    /// What its holder becomes.
+    /// Returns the role that the token grants.
     #[must_use]
     pub const fn role(&self) -> Role {
         self.role
     }
 
-    /// The secret, to be compared in constant time only.
+    /// Returns the secret. Compare it only in constant time.
     #[must_use]
     pub fn secret(&self) -> &[u8; SECRET_LEN] {
         &self.secret
     }
 
-    /// The whole text, for the operator's eyes or for the wire after the digest was checked.
+    /// Returns the full token, including the secret. Show it to the operator, or send it only after the root
+    /// digest has been verified.
     #[must_use]
     pub fn reveal(&self) -> Zeroizing<String> {
         let root = base32().encode(self.root.as_bytes());
@@ -122,7 +123,7 @@ fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     base32().decode(text.as_bytes()).ok()?.try_into().ok()
 }
 
-/// Lower case, without look-alikes, without padding.
+/// Returns the token alphabet: lowercase base32 without ambiguous characters or padding.
 fn base32() -> &'static Encoding {
     static BASE32: OnceLock<Encoding> = OnceLock::new();
     BASE32.get_or_init(|| {

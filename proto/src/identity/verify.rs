@@ -1,7 +1,8 @@
-//! Our own verifiers: chain, cluster, role, whom we meant to reach, and expiry as a fact.
+//! Custom rustls certificate verifiers.
 //!
-//! No address is ever looked at: certificates do not hold one. What an expired certificate may do is decided by the call
-//! table, never here.
+//! They check the chain, the cluster ID and the start of the validity period. Clients also check the server's
+//! role, node ID and expiry. Addresses are never checked, because certificates contain none. Servers accept
+//! expired client certificates; the call table decides which methods those may call.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -25,59 +26,59 @@ use crate::digest::Digest;
 use crate::id::{ClusterId, NodeId};
 use crate::time::Timestamp;
 
-/// Why the other end's certificate was refused.
+/// The reason for rejecting a peer's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VerifyError {
-    /// The bytes are not one of our certificates.
+    /// The certificate is not a well-formed Shoal certificate.
     #[error(transparent)]
     Malformed(#[from] MalformedCertificate),
-    /// Another certificate authority signed it.
+    /// The certificate was signed by an untrusted CA.
     #[error(
         "the certificate of {0} was not signed by this cluster's certificate authority: it is of another cluster; or, \
          if the root was rotated, whoever was left out has to join again"
     )]
     Foreign(String),
-    /// The manager's certificate authority is not the one in the join token.
+    /// The manager's CA does not match the digest in the join token.
     #[error(
         "the manager's certificate authority does not match the join token (expected {0}): either the token is of \
          another cluster, or somebody stands between; the token was not sent"
     )]
     WrongAuthority(Digest),
-    /// Signed by the right authority for another cluster.
+    /// The certificate was signed by a trusted CA, but for another cluster.
     #[error("the certificate is of cluster {found}, expected cluster {expected}")]
     WrongCluster {
-        /// Whom we meant.
+        /// The expected cluster.
         expected: ClusterId,
-        /// Who answered.
+        /// The cluster in the certificate.
         found: ClusterId,
     },
-    /// Another role than we meant to reach.
+    /// The server has an unexpected role.
     #[error("the certificate is of a {found}, expected a {expected}")]
     WrongRole {
-        /// Whom we meant.
+        /// The expected role.
         expected: Role,
-        /// Who answered.
+        /// The role in the certificate.
         found: Role,
     },
-    /// Another node than we meant to reach.
+    /// The server is an unexpected node.
     #[error(
         "node {found} answers, expected node {expected}: check the address, or whether two hosts share it"
     )]
     WrongNode {
-        /// Whom we meant.
+        /// The expected node.
         expected: NodeId,
-        /// Who answered.
+        /// The ID in the certificate.
         found: String,
     },
-    /// Valid only later: this host's clock is behind.
+    /// The certificate becomes valid in this many seconds, so the local clock is behind.
     #[error("the certificate is valid in {0} s only: this host's clock is behind, check it")]
     NotYetValid(u64),
-    /// Past its time.
+    /// The certificate has expired.
     #[error("the certificate of {who} expired {ago_s} s ago: renew it, or check this host's clock")]
     Expired {
-        /// Whose.
+        /// The identity in the certificate.
         who: String,
-        /// Since when.
+        /// Seconds since the expiry.
         ago_s: u64,
     },
 }
@@ -88,7 +89,8 @@ impl From<VerifyError> for Error {
     }
 }
 
-/// Checks that one of `believed` signed this certificate. Time is left out: it is a fact for the caller.
+/// Verifies that one of the `believed` roots signed the certificate. Callers check the validity period
+/// separately.
 pub(super) fn check_chain(believed: &Roots, der: &CertificateDer<'_>) -> Result<Certificate, VerifyError> {
     let certificate = Certificate::from_der(der)?;
     let mut roots = RootCertStore::empty();
@@ -152,7 +154,7 @@ fn check_expected(certificate: &Certificate, expect: &Expect, now: Timestamp) ->
     }
 }
 
-/// What every verifier does alike: TLS 1.3 is spoken, with the one kind of signature that our keys make.
+/// Implements the methods common to all verifiers: TLS 1.3 only, with ECDSA P-256 signatures.
 macro_rules! tls13_only {
     () => {
         fn verify_tls12_signature(
@@ -184,7 +186,8 @@ macro_rules! tls13_only {
     };
 }
 
-/// At the accepting end: a certificate is not needed, but one that is shown must be of this cluster.
+/// Verifies client certificates on a server. A certificate is optional, but must belong to this cluster if
+/// present.
 #[derive(Debug)]
 pub(super) struct CallerVerifier {
     pub(super) live: LiveCredentials,
@@ -215,7 +218,7 @@ impl ClientCertVerifier for CallerVerifier {
     tls13_only!();
 }
 
-/// At the dialling end, for a member of the cluster.
+/// Verifies the server certificate for a client that is a cluster member.
 #[derive(Debug)]
 pub(super) struct MemberVerifier {
     pub(super) live: LiveCredentials,
@@ -239,8 +242,8 @@ impl ServerCertVerifier for MemberVerifier {
     tls13_only!();
 }
 
-/// At the dialling end, for somebody who holds nothing but a join token: the chain shown must contain the root whose
-/// digest the token carries, and that root must have signed a manager's certificate.
+/// Verifies the server certificate for a client that has only a join token. The presented chain must contain
+/// the root that the token pins, and the leaf must be a manager certificate signed by that root.
 #[derive(Debug)]
 pub(super) struct PinnedVerifier {
     pub(super) digest: Digest,
@@ -264,7 +267,7 @@ impl PinnedVerifier {
         check_role(&certificate, Role::Manager)?;
         check_begun(&certificate, now)?;
         check_not_expired(&certificate, now)?;
-        // A reconnect finds the same root: the digest is the same.
+        // The value is already set on a reconnect. The digest pins the root, so it cannot differ.
         let _ = self.found.set((root, certificate.identity().cluster));
         Ok(())
     }

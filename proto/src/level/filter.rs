@@ -8,25 +8,25 @@ use serde::ser::{self, Error as _, Serialize, Serializer};
 
 use super::{ADDITIONS, Addition, CURRENT, upgrade_needed};
 
-/// MessagePack's nil, false, zero, and its empty string, array and map.
+/// The MessagePack encodings of nil, false, zero, and the empty string, array and map.
 const DEFAULTS: [[u8; 1]; 6] = [[0xc0], [0xc2], [0x00], [0xa0], [0x90], [0x80]];
 
-/// How structs are encoded.
+/// The MessagePack representation of structs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Layout {
-    /// As arrays.
+    /// Arrays of field values.
     Positional,
-    /// As maps, by field name.
+    /// Maps keyed by field name.
     Named,
 }
 
-/// A value cannot be encoded.
+/// A failure to encode a value.
 #[derive(Debug, thiserror::Error)]
 pub enum EncodeError {
     /// The value uses an addition that the level lacks.
     #[error("{}", upgrade_needed(.0.feature, .0.level))]
     Level(&'static Addition),
-    /// The encoder failed, which only a defect can cause.
+    /// The encoder failed, which indicates a bug.
     #[error(transparent)]
     Encoder(#[from] rmp_serde::encode::Error),
 }
@@ -34,7 +34,7 @@ pub enum EncodeError {
 /// Appends `value` to `out`, exactly as a release of `level` would encode it.
 ///
 /// # Errors
-/// When the value uses a field or variant of a higher level.
+/// Fails if the value uses a field or variant of a higher level.
 pub fn encode(
     out: &mut impl std::io::Write,
     level: u32,

@@ -1,4 +1,5 @@
-//! Messages that carry secrets never show them in a log: their `Debug` is written here, not generated.
+//! `Debug` implementations for messages that contain secrets. They replace the generated ones and print only
+//! the listed fields, to keep secrets out of logs.
 
 use std::fmt;
 
@@ -14,7 +15,7 @@ macro_rules! redacted {
     )+};
 }
 
-// The list in `build.rs` names the same messages.
+// Keep this list in sync with the one in `build.rs`.
 redacted! {
     RegistryCredential { host, username }
     JoinToken { managers }

@@ -26,7 +26,7 @@ struct MessageSchema {
 struct Field {
     number: u32,
     name: &'static str,
-    /// Zero if the field is as old as its message.
+    /// The level that introduced the field, or zero if the field is as old as its message.
     level: u32,
     /// The position in [`MESSAGES`] of the field's type, if that is a message.
     nested: Option<usize>,
@@ -37,9 +37,9 @@ struct Field {
 struct Record<'a> {
     number: u32,
     field: Option<&'static Field>,
-    /// The key and the value.
+    /// The encoded key and value.
     whole: &'a [u8],
-    /// The encoded message, if the field is one.
+    /// The schema and bytes of the nested message, if the field is a message.
     nested: Option<(&'static MessageSchema, &'a [u8])>,
 }
 
@@ -49,7 +49,8 @@ impl MessageSchema {
         &MESSAGES[position.expect("the table and the types are generated together")]
     }
 
-    /// Stops at the first malformed record. Callers pass bytes that prost has encoded or decoded.
+    /// Iterates over the records in `bytes`, stopping at the first malformed one. Callers pass bytes that
+    /// prost has encoded or decoded.
     fn records<'a>(&'static self, mut bytes: &'a [u8]) -> impl Iterator<Item = Record<'a>> {
         std::iter::from_fn(move || {
             let start = bytes;
@@ -74,7 +75,8 @@ impl MessageSchema {
         })
     }
 
-    /// The first record that `check` maps to a value, depth first, with the path of its field.
+    /// Searches depth first for a record that `check` maps to a value. Returns the field's path and that
+    /// value.
     fn find<T>(
         &'static self,
         bytes: &[u8],
@@ -115,7 +117,7 @@ impl MessageSchema {
             if field.level > level && requested.is_none() {
                 carried.extend(record.whole);
             }
-            // A message that the client has removed takes its newer fields with it.
+            // If the client removed a nested message, its newer fields are dropped too.
             let (Some((schema, stored)), Some((_, request))) =
                 (record.nested, requested.and_then(|found| found.nested))
             else {
@@ -139,10 +141,10 @@ impl MessageSchema {
     }
 }
 
-/// A field that is set in a message and that is above some level.
+/// A field that is set in a message and that is newer than a given level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewerField {
-    /// For example `spec.template.container.engine.domain_name`.
+    /// The field's path, such as `spec.template.container.engine.domain_name`.
     pub path: String,
     /// The level that introduced the field.
     pub level: u32,
@@ -157,17 +159,17 @@ impl NewerField {
     }
 }
 
-/// A field of `message` that a peer at `level` would ignore.
+/// Returns a field set in `message` that a peer at `level` would ignore, if there is one.
 #[must_use]
 pub fn newer_field<M: Name>(message: &M, level: u32) -> Option<NewerField> {
     MessageSchema::of::<M>().newer_field(&message.encode_to_vec(), level)
 }
 
-/// Completes the `request` of a client at `level`, which has read `stored`, changed it, and lost the fields that it does not
-/// know.
+/// Restores the fields that an older client dropped in a read-modify-write. The client, at `level`, read
+/// `stored` and sent `request` without the fields that it does not know.
 ///
 /// # Errors
-/// When such a field is inside a list, where it cannot be put back reliably.
+/// Fails if such a field is inside a list, where it cannot be restored reliably.
 pub fn keep_newer_fields<M: Name>(stored: &M, mut request: M, level: u32) -> Result<M, NewerField> {
     if level < level::CURRENT {
         let carried =
@@ -194,12 +196,13 @@ fn decode<M: Name + Default>(bytes: &[u8]) -> Result<M, Status> {
     }
 }
 
-/// A stream keeps its buffers for as long as it is open, and the leader has one stream per agent. They grow on demand.
+/// Returns small initial buffer sizes. A stream keeps its buffers for as long as it is open, and the leader
+/// has one stream per agent. The buffers grow on demand.
 fn small_buffers() -> BufferSettings {
     BufferSettings::new(512, 32 * 1024)
 }
 
-/// The codec of all services. It refuses an operator's request that has unknown fields.
+/// The codec of all gRPC services. It rejects operator requests that contain unknown fields.
 #[derive(Debug)]
 pub struct StrictCodec<T, U>(PhantomData<(T, U)>);
 

@@ -1,4 +1,4 @@
-//! Networks, and the addresses that services and tasks have on them.
+//! Wire conversions for networks and for the addresses of services and tasks.
 
 use std::net::Ipv4Addr;
 
@@ -156,7 +156,7 @@ impl TryFrom<wire::RestingAddress> for Resting {
     }
 }
 
-/// A pair of a task or a service, with a conversion of its own.
+/// A newtype for the address of a task or service on one network, so that it can implement `TryFrom`.
 struct Address((NetworkId, Ipv4Addr));
 
 impl TryFrom<wire::NetworkAddress> for Address {

@@ -1,4 +1,4 @@
-//! Arbitrary objects from one seed. Test only.
+//! Seeded generators of arbitrary cluster objects, for the round-trip tests.
 
 use std::net::Ipv4Addr;
 use std::str::FromStr;
@@ -30,7 +30,7 @@ use crate::volume::{Relocation, RelocationState, Volume};
 
 impl Gen {
     pub(super) fn id<T: FromStr<Err = InvalidId>>(&mut self) -> T {
-        // Times of ids end earlier than others.
+        // An ID holds a narrower range of timestamps than other fields.
         let now = Timestamp::from_ms(self.below(1 << 45));
         let id = NodeId::new(now, u128::from(self.number()));
         id.text().parse().unwrap()
@@ -108,7 +108,7 @@ pub(super) fn obstacles(g: &mut Gen) -> Vec<Obstacle> {
     ]
 }
 
-/// One of each kind.
+/// Returns one reason of each variant.
 pub(super) fn reasons(g: &mut Gen) -> Vec<Reason> {
     vec![
         Reason::NoSuitableNode(

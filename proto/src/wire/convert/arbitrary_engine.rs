@@ -1,4 +1,4 @@
-//! Arbitrary options of the Engine from one seed. Test only.
+//! Seeded generator of arbitrary Engine options, for the round-trip tests.
 
 use super::arbitrary_spec::Gen;
 use crate::engine::{BlockIo, DeviceRate, EngineOptions, IpcMode, Space};

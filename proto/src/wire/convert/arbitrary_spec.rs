@@ -1,4 +1,4 @@
-//! Arbitrary specs from one seed. Test only.
+//! Seeded generators of arbitrary specs, for the round-trip tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -26,7 +26,7 @@ use crate::time::Timestamp;
 use crate::tunnel_key::TunnelKey;
 use crate::update::{FailureAction, PauseAfter, UpdateOrder, UpdatePolicy};
 
-/// A stream of numbers from one seed.
+/// A deterministic pseudo-random generator (SplitMix64).
 pub(super) struct Gen(pub(super) u64);
 
 impl Gen {

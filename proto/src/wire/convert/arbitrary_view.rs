@@ -1,4 +1,4 @@
-//! Any change of a view of networks, for tests of the conversions.
+//! Seeded generator of arbitrary network view changes, for the round-trip tests.
 
 use super::arbitrary::{address, subnet};
 use super::arbitrary_spec::{Gen, settings};

@@ -1,4 +1,4 @@
-//! Amounts, ports, platforms, log drivers, slots, and the enums of specs.
+//! Wire conversions for enums, resources, log drivers, platforms, ports and slot keys.
 
 use super::checks::{enumeration, id, map, message, optional_ip, port, port_or_zero, required, text};
 use super::{Invalid, enums};
@@ -59,7 +59,7 @@ impl From<&Resources> for wire::Resources {
     }
 }
 
-/// Largest amount of one resource: sums of many stay far from wrapping, and the Engine takes signed numbers.
+/// Maximum amount of one resource. It keeps sums far from overflow and fits the Engine's signed integers.
 const AMOUNT_MAX: u64 = 1 << 53;
 
 impl TryFrom<wire::Resources> for Resources {

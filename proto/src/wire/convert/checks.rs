@@ -1,4 +1,5 @@
-//! Checks and small steps that every conversion uses: ids, lists, maps, enums, ports, names.
+//! Validation and parsing helpers shared by the wire conversions. Each takes the field's name, which becomes
+//! part of the error's path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,12 +18,12 @@ use crate::time::Timestamp;
 use crate::tunnel_key::{InvalidTunnelKey, TunnelKey};
 use crate::wire;
 
-/// A message that must be there.
+/// Unwraps a required field.
 pub(super) fn required<W>(value: Option<W>, field: &str) -> Result<W, Invalid> {
     value.ok_or_else(|| Invalid::new(field, "is missing"))
 }
 
-/// A message that may be left out when all its fields are empty.
+/// Converts a nested message. An absent message is treated as one with all fields empty.
 pub(super) fn message<W: Default, D: TryFrom<W, Error = Invalid>>(
     value: Option<W>,
     field: &str,
@@ -30,7 +31,7 @@ pub(super) fn message<W: Default, D: TryFrom<W, Error = Invalid>>(
     D::try_from(value.unwrap_or_default()).at(field)
 }
 
-/// A message that means something by being absent.
+/// Converts a nested message. An absent message becomes `None`.
 pub(super) fn optional<W, D: TryFrom<W, Error = Invalid>>(
     value: Option<W>,
     field: &str,
@@ -38,7 +39,7 @@ pub(super) fn optional<W, D: TryFrom<W, Error = Invalid>>(
     value.map(D::try_from).transpose().at(field)
 }
 
-/// A list of messages.
+/// Converts a list of messages and checks its length.
 pub(super) fn list<W, D: TryFrom<W, Error = Invalid>>(
     values: Vec<W>,
     field: &str,
@@ -48,7 +49,7 @@ pub(super) fn list<W, D: TryFrom<W, Error = Invalid>>(
     values.into_iter().enumerate().map(convert).collect()
 }
 
-/// A list of texts.
+/// Checks the length of a list and of each string in it.
 pub(super) fn texts(values: Vec<String>, field: &str) -> Result<Vec<String>, Invalid> {
     at_most(values.len(), LIST_ENTRIES_MAX, field)?;
     for (at, value) in values.iter().enumerate() {
@@ -59,7 +60,7 @@ pub(super) fn texts(values: Vec<String>, field: &str) -> Result<Vec<String>, Inv
     Ok(values)
 }
 
-/// Labels, options, and other maps of texts. Keys are never empty.
+/// Validates a string map, such as labels or options: checks its size limits and rejects empty keys.
 pub(super) fn map(
     values: BTreeMap<String, String>,
     field: &str,
@@ -77,13 +78,13 @@ pub(super) fn map(
     Ok(values)
 }
 
-/// One text of bounded length.
+/// Checks the length of a string.
 pub(super) fn text(value: String, field: &str) -> Result<String, Invalid> {
     bytes_at_most(&value, TEXT_BYTES_MAX).at(field)?;
     Ok(value)
 }
 
-/// One text of bounded length that may be absent.
+/// Checks the length of an optional string.
 pub(super) fn optional_text(value: Option<String>, field: &str) -> Result<Option<String>, Invalid> {
     value.map(|value| text(value, field)).transpose()
 }
@@ -108,12 +109,10 @@ pub(super) fn bytes_at_most(value: &str, limit: usize) -> Result<(), Invalid> {
     ))
 }
 
-/// An id.
 pub(super) fn id<T: FromStr<Err = InvalidId>>(value: &str, field: &str) -> Result<T, Invalid> {
     value.parse().at(field)
 }
 
-/// An id that may be absent.
 pub(super) fn optional_id<T: FromStr<Err = InvalidId>>(
     value: Option<String>,
     field: &str,
@@ -121,12 +120,11 @@ pub(super) fn optional_id<T: FromStr<Err = InvalidId>>(
     value.map(|value| id(&value, field)).transpose()
 }
 
-/// A digest.
 pub(super) fn digest(value: &str, field: &str) -> Result<Digest, Invalid> {
     value.parse().at(field)
 }
 
-/// A public key of a tunnel, where there is one.
+/// Parses a WireGuard public key. An empty string becomes `None`.
 pub(super) fn tunnel_key(value: &str, field: &str) -> Result<Option<TunnelKey>, Invalid> {
     match value {
         "" => Ok(None),
@@ -137,7 +135,7 @@ pub(super) fn tunnel_key(value: &str, field: &str) -> Result<Option<TunnelKey>, 
     }
 }
 
-/// The IPv6 addresses of a host, where it has IPv6.
+/// Parses a host's IPv6 addresses. `None` means that the host has no IPv6.
 pub(super) fn host_ipv6(
     host: Option<wire::HostIpv6>,
     field: &str,
@@ -159,20 +157,20 @@ pub(super) fn host_ipv6(
     addresses.collect::<Result<_, _>>().map(Some)
 }
 
-/// The same as it is sent.
+/// Converts a host's IPv6 addresses to their wire form.
 pub(super) fn host_ipv6_sent(host: Option<&BTreeSet<Ipv6Addr>>) -> Option<wire::HostIpv6> {
     host.map(|addresses| wire::HostIpv6 {
         addresses: addresses.iter().map(ToString::to_string).collect(),
     })
 }
 
-/// An IPv6 prefix, where there is one.
+/// Parses an IPv6 prefix. An empty string becomes `None`.
 pub(super) fn prefix(value: &str, field: &str) -> Result<Option<Prefix>, Invalid> {
     let parsed = (!value.is_empty()).then(|| value.parse()).transpose();
     parsed.map_err(|error: InvalidPrefix| Invalid::new(field, error.to_string()))
 }
 
-/// The value of an enum; a number nobody knows is refused.
+/// Converts an enum value, and rejects unknown numbers.
 pub(super) fn enumeration<W: TryFrom<i32>, D: From<W>>(value: i32, field: &str) -> Result<D, Invalid> {
     let known = W::try_from(value);
     known.map(D::from).map_err(|_| {
@@ -183,12 +181,12 @@ pub(super) fn enumeration<W: TryFrom<i32>, D: From<W>>(value: i32, field: &str) 
     })
 }
 
-/// A port that may be left to somebody else by zero.
+/// Validates a port for which zero means automatic assignment.
 pub(super) fn port_or_zero(value: u32, field: &str) -> Result<u16, Invalid> {
     u16::try_from(value).map_err(|_| Invalid::new(field, format!("{value} is not a port: at most 65535")))
 }
 
-/// A port.
+/// Validates a non-zero port.
 pub(super) fn port(value: u32, field: &str) -> Result<u16, Invalid> {
     match port_or_zero(value, field)? {
         0 => Err(Invalid::new(field, "0 is not a port: 1 to 65535")),
@@ -196,7 +194,7 @@ pub(super) fn port(value: u32, field: &str) -> Result<u16, Invalid> {
     }
 }
 
-/// An address; empty means none.
+/// Parses an IP address. An empty string becomes `None`.
 pub(super) fn optional_ip(value: &str, field: &str) -> Result<Option<IpAddr>, Invalid> {
     if value.is_empty() {
         return Ok(None);
@@ -210,27 +208,26 @@ pub(super) fn optional_ip(value: &str, field: &str) -> Result<Option<IpAddr>, In
     })
 }
 
-/// An IPv4 address.
 pub(super) fn ipv4(value: &str, field: &str) -> Result<Ipv4Addr, Invalid> {
     let why = || format!("{value:?} is not an IPv4 address, such as 192.0.2.1");
     value.parse().map_err(|_| Invalid::new(field, why()))
 }
 
-/// A range of IPv4 addresses.
+/// Parses an IPv4 subnet in CIDR notation.
 pub(super) fn subnet(value: &str, field: &str) -> Result<Subnet, Invalid> {
     value
         .parse()
         .map_err(|error| Invalid::new(field, format!("{error}")))
 }
 
-/// A list of ranges.
+/// Parses a list of at most `limit` IPv4 subnets.
 pub(super) fn subnets(values: &[String], limit: usize, field: &str) -> Result<Vec<Subnet>, Invalid> {
     at_most(values.len(), limit, field)?;
     let convert = |(at, value): (usize, &String)| subnet(value, &format!("{field}[{at}]"));
     values.iter().enumerate().map(convert).collect()
 }
 
-/// A wait or a window of a spec.
+/// Checks that a delay or window in a spec is at most ten years.
 pub(super) fn duration_ms(value: u64, field: &str) -> Result<u64, Invalid> {
     if value <= DURATION_MS_MAX {
         return Ok(value);
@@ -241,7 +238,7 @@ pub(super) fn duration_ms(value: u64, field: &str) -> Result<u64, Invalid> {
     ))
 }
 
-/// A name: letters, digits, `-`, `_`, `.`; the first and the last a letter or digit.
+/// Validates a name: ASCII letters, digits, `-`, `_` and `.`, starting and ending with a letter or digit.
 pub(super) fn name(value: String, limit: usize, field: &str) -> Result<String, Invalid> {
     let inner = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     let edge = |c: char| c.is_ascii_alphanumeric();
@@ -256,7 +253,7 @@ pub(super) fn name(value: String, limit: usize, field: &str) -> Result<String, I
     ))
 }
 
-/// An absolute path.
+/// Validates an absolute path: at most 4,096 bytes, without NUL.
 pub(super) fn absolute(value: String, field: &str) -> Result<String, Invalid> {
     bytes_at_most(&value, 4_096).at(field)?;
     if value.starts_with('/') && !value.contains('\0') {
@@ -268,7 +265,7 @@ pub(super) fn absolute(value: String, field: &str) -> Result<String, Invalid> {
     ))
 }
 
-/// Milliseconds since 1970, absent or not.
+/// Converts optional milliseconds since the Unix epoch to a timestamp.
 pub(super) fn optional_time(value: Option<u64>) -> Option<Timestamp> {
     value.map(Timestamp::from_ms)
 }

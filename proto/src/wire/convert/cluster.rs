@@ -1,4 +1,4 @@
-//! Rules for the whole cluster. The Cluster object itself holds keys and never travels.
+//! Wire conversions for the cluster spec. The `Cluster` object contains keys, so it has no wire form.
 
 use std::ops::RangeInclusive;
 
@@ -33,7 +33,7 @@ impl From<&ClusterSpec> for wire::ClusterSpec {
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// From 32,767 addresses for tasks to 31.
+/// The allowed prefix lengths of a network's subnet, from 32,767 task addresses down to 31.
 const PREFIXES: RangeInclusive<u32> = 16..=26;
 
 fn within(value: u64, range: RangeInclusive<u64>, field: &str) -> Result<u64, Invalid> {
@@ -49,7 +49,7 @@ fn within_u32(value: u32, range: RangeInclusive<u32>, field: &str) -> Result<u32
     within(value.into(), wide, field).map(|_| value)
 }
 
-/// The rules of addresses: they are good only together.
+/// The address settings, which must be validated together.
 struct Addressing {
     pools: Vec<Subnet>,
     prefix: u8,
@@ -57,7 +57,7 @@ struct Addressing {
 }
 
 impl Addressing {
-    /// What was left out by a client that does not know it is the default.
+    /// Parses and validates the address settings. Fields that an older client omits get their defaults.
     fn of(spec: &wire::ClusterSpec) -> Result<Self, Invalid> {
         let default = ClusterSpec::default();
         let pools = match spec.address_pools.as_slice() {

@@ -1,4 +1,4 @@
-//! Commands beside a task's own process: those of operators, and those of its spec.
+//! Wire conversions for commands that run in a task's container: `exec` commands and lifecycle hooks.
 
 use super::Invalid;
 use super::checks::{list, optional, text, texts};

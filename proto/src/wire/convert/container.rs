@@ -1,4 +1,4 @@
-//! What runs in a container.
+//! Wire conversions for container specs.
 
 use super::Invalid;
 use super::checks::{absolute, duration_ms, list, map, message, optional, optional_text, text, texts};
@@ -111,7 +111,7 @@ fn image(value: String) -> Result<String, Invalid> {
     ))
 }
 
-/// Kept as the registry writes it; only its form is checked.
+/// Validates the digest's format and keeps the string as the registry returned it.
 fn image_digest(value: String) -> Result<String, Invalid> {
     super::checks::digest(&value, "image_digest").map(|_| value)
 }

@@ -1,4 +1,4 @@
-//! Secrets, configs, volumes.
+//! Wire conversions for secrets, configs and volumes.
 
 use super::Invalid;
 use super::checks::{digest, id, list, map, message, name, optional_id, optional_time, text};

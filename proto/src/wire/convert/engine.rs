@@ -1,4 +1,4 @@
-//! What the Engine does for a container beyond what Swarm's services know.
+//! Wire conversions for the Engine's container options that Swarm services do not support.
 
 use super::Invalid;
 use super::checks::{absolute, enumeration, list, map, message, text, texts};

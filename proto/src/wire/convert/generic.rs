@@ -1,4 +1,4 @@
-//! Countable things of nodes, and what tasks ask of them.
+//! Wire conversions for generic resources: those that nodes advertise and those that tasks request.
 
 use std::collections::BTreeMap;
 
@@ -86,7 +86,7 @@ pub(super) fn wishes_in(wishes: Vec<wire::GenericWish>) -> Result<Wishes, Invali
     .at("generic")
 }
 
-/// Each kind once.
+/// Converts a list into a map keyed by resource kind. Rejects duplicate kinds and too many kinds.
 fn by_kind<W, D>(
     list: Vec<W>,
     convert: impl Fn(W) -> Result<(String, D), Invalid>,

@@ -1,4 +1,4 @@
-//! Health in responses. A state that this build does not know reads as `unknown`.
+//! Wire conversions for health in responses. A state that this build does not recognize becomes `unknown`.
 
 use crate::health::{Health, HealthState, Problem, ServiceHealth};
 use crate::time::Timestamp;

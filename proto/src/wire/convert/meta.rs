@@ -1,4 +1,4 @@
-//! What every object has in common.
+//! Wire conversions for object metadata.
 
 use std::sync::Arc;
 

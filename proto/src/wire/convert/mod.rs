@@ -1,4 +1,8 @@
-//! Domain ↔ wire. One error for everything that comes in wrong, naming the field's path and what would be right.
+//! Conversions between domain types and wire types.
+//!
+//! A domain type converts to its wire type with `From`. The reverse is a `TryFrom` that validates the input.
+//! All validation failures use one error type, `Invalid`, which names the field's path and the expected
+//! value. The path is built from the inside out, as each enclosing message prepends its field name.
 
 mod addresses;
 mod basic;
@@ -40,13 +44,13 @@ mod round_trip_test;
 use crate::digest::InvalidDigest;
 use crate::id::InvalidId;
 
-/// A value that came in and cannot be taken.
+/// An invalid value in an incoming message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}{why}", prefix(path))]
 pub struct Invalid {
-    /// Where, such as `template.container.mounts[2].destination`; empty for the message itself.
+    /// The field's path, such as `template.container.mounts[2].destination`. Empty for the message itself.
     pub path: String,
-    /// What is wrong and what would be right.
+    /// The problem and the expected value.
     pub why: String,
 }
 
@@ -59,7 +63,7 @@ fn prefix(path: &str) -> String {
 }
 
 impl Invalid {
-    /// Something wrong with the value at `path`.
+    /// Creates an error for the field at `path`.
     #[must_use]
     pub fn new(path: impl Into<String>, why: impl Into<String>) -> Self {
         Self {
@@ -68,7 +72,7 @@ impl Invalid {
         }
     }
 
-    /// The same, seen from the message that holds it in `field`.
+    /// Prepends `field`, the field of the enclosing message, to the path.
     #[must_use]
     pub fn within(mut self, field: &str) -> Self {
         self.path = match self.path.as_str() {
@@ -98,7 +102,7 @@ impl From<Invalid> for tonic::Status {
     }
 }
 
-/// Names the field in which an error happened.
+/// Prepends a field name to the path of a result's error.
 trait At<T> {
     fn at(self, field: &str) -> Result<T, Invalid>;
 }
@@ -109,7 +113,7 @@ impl<T, E: Into<Invalid>> At<T> for Result<T, E> {
     }
 }
 
-/// Enums with the same variants on both sides.
+/// Implements `From` in both directions for domain and wire enums with identical variant names.
 macro_rules! enums {
     ($($wire:ident = $domain:path { $($variant:ident),+ $(,)? })+) => {$(
         impl From<$domain> for crate::wire::$wire {

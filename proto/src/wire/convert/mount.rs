@@ -1,4 +1,4 @@
-//! File systems of a container: mounts, secrets and configs as files.
+//! Wire conversions for mounts, and for the secret and config files in a container.
 
 use super::Invalid;
 use super::checks::{absolute, enumeration, map, name, optional_id, required, text};
@@ -97,7 +97,8 @@ impl TryFrom<wire::Mount> for Mount {
     }
 }
 
-/// An empty name is an anonymous volume. Placeholders such as `{{.Task.Slot}}` are expanded on the node.
+/// Validates a volume name. An empty name denotes an anonymous volume. Placeholders such as `{{.Task.Slot}}`
+/// are rendered on the node, so a sample value stands in for them here.
 fn volume_name(value: String) -> Result<String, Invalid> {
     if value.is_empty() {
         return Ok(value);

@@ -1,4 +1,4 @@
-//! Nodes: plan, status and description.
+//! Wire conversions for nodes.
 
 use super::At as _;
 use super::Invalid;

@@ -1,4 +1,4 @@
-//! How one node reaches another.
+//! Wire conversions for the results of connectivity probes.
 
 use super::Invalid;
 use super::checks::{id, message, optional};
@@ -25,7 +25,7 @@ impl TryFrom<wire::Reach> for Reach {
             host: message(reach.host, "host")?,
             overlay: message(reach.overlay, "overlay")?,
             overlay_full: message(reach.overlay_full, "overlay_full")?,
-            // An agent of an earlier version asks nothing there.
+            // Older agents do not probe the WireGuard path.
             sealed: optional(reach.sealed, "sealed")?.unwrap_or_default(),
         })
     }

@@ -1,7 +1,7 @@
-//! Reasons and obstacles.
+//! Wire conversions for reasons and obstacles.
 //!
-//! Older agents and clients reject a kind of reason that they do not know. A newer reason is therefore sent twice: as text in
-//! the kind `other`, and as data in a field that they ignore.
+//! Older agents and clients reject unknown reason kinds. A newer reason is therefore sent twice: as text in
+//! the kind `other`, and as structured data in the field `exact`, which they ignore.
 
 use super::checks::{enumeration, id, list, message, optional_id, port_or_zero, required, text};
 use super::{At as _, Invalid};
@@ -100,7 +100,7 @@ impl TryFrom<wire::Reason> for Reason {
     type Error = Invalid;
     fn try_from(why: wire::Reason) -> Result<Self, Invalid> {
         use reason::Kind;
-        // The exact form may be from a newer release, and then the text is used.
+        // Fall back to the text if `exact` comes from a newer release and cannot be converted.
         if let Some(Ok(exact)) = why.exact.map(|exact| Self::try_from(*exact)) {
             return Ok(exact);
         }

@@ -1,11 +1,11 @@
-//! What is wrong with a message is said with the field's path and what would be right.
+//! Tests that invalid messages are rejected with the field's path and the expected value.
 
 use super::arbitrary_spec::{Gen, service_spec};
 use crate::cluster::ClusterSpec;
 use crate::service::ServiceSpec;
 use crate::wire;
 
-/// A valid message with one thing changed, and what is said about it.
+/// Applies `change` to a valid message and returns the conversion error.
 fn refusal(change: impl FnOnce(&mut wire::ServiceSpec)) -> String {
     let mut spec = service_spec(&mut Gen(1));
     spec.template.container.mounts.clear();
@@ -103,7 +103,7 @@ fn an_absent_policy_is_the_default_and_one_with_zeros_is_zeros() {
     assert_eq!(spec.settings.update.monitor_ms, 5_000);
     assert_eq!(spec.settings.rollback.monitor_ms, 0);
     assert_eq!(spec.settings.rollback.parallelism, 0);
-    // An older client does not know of it: then it is as nobody said.
+    // Older clients omit this field, so it gets its default.
     assert_eq!(spec.settings.rollback.progress_deadline_ms, 600_000);
 }
 

@@ -1,4 +1,4 @@
-//! Update policies, restart policies and rollouts.
+//! Wire conversions for update policies, restart policies and rollouts.
 
 use super::Invalid;
 use super::checks::{duration_ms, enumeration, id, optional, optional_time};

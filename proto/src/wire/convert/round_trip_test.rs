@@ -1,4 +1,4 @@
-//! What goes out over the wire comes in as it was, whatever it was.
+//! Property tests that arbitrary domain values survive a round trip through the wire format.
 
 use std::fmt::Debug;
 
@@ -11,7 +11,7 @@ use super::arbitrary_spec::{Gen, cluster_spec, service_spec, stack_spec};
 use super::arbitrary_view::view_change;
 use crate::wire;
 
-/// Domain → wire → bytes → wire → domain.
+/// Asserts that `value` is unchanged by the conversion domain → wire → bytes → wire → domain.
 fn stays_itself<D, W>(value: &D)
 where
     D: TryFrom<W, Error = Invalid> + PartialEq + Debug,

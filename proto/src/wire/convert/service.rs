@@ -1,4 +1,4 @@
-//! Services and revisions as the cluster holds them.
+//! Wire conversions for stored services, revisions and job status.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Service specs and their settings.
+//! Wire conversions for service specs and their settings.
 
 use super::checks::{duration_ms, enumeration, list, map, message, name};
 use super::{At as _, Invalid};

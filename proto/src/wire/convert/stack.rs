@@ -1,4 +1,4 @@
-//! Stacks and what a deployment asks for.
+//! Wire conversions for stacks, stack specs and deployment outcomes.
 
 use super::checks::{enumeration, id, list, message, name, optional, optional_time, text};
 use super::{At as _, Invalid};

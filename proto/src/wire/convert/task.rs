@@ -1,4 +1,4 @@
-//! Tasks: plan and status.
+//! Wire conversions for tasks.
 
 use super::At as _;
 use super::Invalid;
@@ -169,7 +169,7 @@ impl TryFrom<wire::TaskStatus> for TaskStatus {
     }
 }
 
-/// A pair of the status, with a conversion of its own.
+/// A newtype for a pair of container port and node port, so that it can implement `TryFrom`.
 struct ChosenPort((u16, u16));
 
 impl TryFrom<wire::ChosenPort> for ChosenPort {

@@ -1,4 +1,4 @@
-//! The template of a task: container, placement, networks, ports.
+//! Wire conversions for task templates, placement and network attachments.
 
 use super::Invalid;
 use super::checks::{id, list, map, message, name, optional, required, texts};

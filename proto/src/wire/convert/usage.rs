@@ -1,11 +1,11 @@
-//! What a task uses, in messages. They name the task, too.
+//! Wire conversions for task resource usage. The wire message also carries the task ID.
 
 use crate::id::TaskId;
 use crate::usage::Usage;
 use crate::wire;
 
 impl wire::TaskUsage {
-    /// What this task uses.
+    /// Builds the usage message for `task`.
     #[must_use]
     pub fn of(task: TaskId, usage: Usage) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! What a node is told about the cluster's networks.
+//! Wire conversions for network view changes.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -265,7 +265,7 @@ impl TryFrom<wire::Endpoint> for (TaskId, Endpoint) {
 type Addresses = BTreeMap<NetworkId, Ipv4Addr>;
 type Aliases = BTreeMap<NetworkId, Vec<String>>;
 
-/// One entry for each network that is in either.
+/// Merges addresses and aliases into one entry for each network that appears in either map.
 fn on_networks(addresses: &Addresses, aliases: &Aliases) -> Vec<wire::OnNetwork> {
     let mut on: BTreeMap<NetworkId, wire::OnNetwork> = BTreeMap::new();
     let entry = |network: &NetworkId| wire::OnNetwork {
