@@ -1,4 +1,4 @@
-//! Lists of tasks: `service ps`, `node ps`, `stack ps`.
+//! The task listing commands: `service ps`, `node ps` and `stack ps`.
 
 use std::cmp::Ordering;
 
@@ -16,13 +16,13 @@ use crate::render::table::{cut, natural, since};
 use crate::render::{inspect, ports};
 use crate::session::Session;
 
-/// What `--filter` takes where tasks are listed.
+/// Help text that lists the `--filter` keys for tasks.
 pub(crate) const FILTERS_HELP: &str =
     "Filters: id, name, service, node, stack, desired-state, label, up-to-date=true|false";
-/// Characters of an error that fit a column.
+/// Length at which the `ERROR` column is truncated.
 const ERROR_CHARACTERS_MAX: usize = 60;
 
-/// Characters of what a task is at that fit a column.
+/// Length at which a progress message in the `CURRENT STATE` column is truncated.
 const PROGRESS_CHARACTERS_MAX: usize = 40;
 
 /// Arguments of `service ps`.
@@ -30,10 +30,10 @@ const PROGRESS_CHARACTERS_MAX: usize = 40;
 pub struct ServicePsArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// Do not cut errors and ids
+    /// Do not truncate errors and IDs
     #[arg(long)]
     no_trunc: bool,
-    /// Names, ids or unique prefixes
+    /// Service names, IDs or unique prefixes
     #[arg(required = true)]
     services: Vec<String>,
 }
@@ -43,10 +43,10 @@ pub struct ServicePsArgs {
 pub struct NodePsArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// Do not cut errors and ids
+    /// Do not truncate errors and IDs
     #[arg(long)]
     no_trunc: bool,
-    /// Names, ids or unique prefixes; without one, the node of the manager that answers
+    /// Node names, IDs or unique prefixes (default: the node of the connected manager)
     nodes: Vec<String>,
 }
 
@@ -55,10 +55,10 @@ pub struct NodePsArgs {
 pub struct StackPsArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// Do not cut errors and ids
+    /// Do not truncate errors and IDs
     #[arg(long)]
     no_trunc: bool,
-    /// The stack
+    /// Stack name
     stack: String,
 }
 
@@ -82,7 +82,7 @@ pub(crate) async fn node_ps(session: &Session, args: NodePsArgs) -> anyhow::Resu
 }
 
 pub(crate) async fn stack_ps(session: &Session, args: StackPsArgs) -> anyhow::Result<Exit> {
-    // A list that is empty because of a typing mistake looks like a stack that is down.
+    // Fail if the stack does not exist. Otherwise a typo would print an empty list and look like an outage.
     session.cluster().await?.stack(&args.stack).await?;
     print_tasks(session, args.list, wanted("stack", &[args.stack]), args.no_trunc).await
 }
@@ -112,7 +112,7 @@ async fn print_tasks(
         (row.service, (number, node, row.task.plan.slot), item)
     };
     let mut rows = session.cluster().await?.map_tasks(list.filters, keep).await?;
-    // Sorted by service and slot, with the newest task of a slot first. Task ids sort by age.
+    // Sort by service and slot, with the newest task of a slot first. Task ids are ordered by creation time.
     rows.sort_unstable_by(|(service, slot, item), (other_service, other_slot, other)| {
         let by_service = if service == other_service {
             Ordering::Equal
@@ -191,7 +191,10 @@ fn data(row: &TaskRow) -> Value {
     })
 }
 
-/// What went wrong. What a task is at stands beside it already; what is said of one that runs is what it lacks.
+/// Returns the text of the `ERROR` column.
+///
+/// Progress and startup messages of an unfinished task are omitted, because the state column covers them. The
+/// status message of a running task is kept, because it reports a problem.
 fn error_of(row: &TaskRow) -> String {
     let status = &row.task.status;
     let error = note(row);
@@ -207,7 +210,8 @@ fn error_of(row: &TaskRow) -> String {
     words.collect::<Vec<_>>().join("; ")
 }
 
-/// Who may have led connections to it until its end.
+/// Lists the nodes that did not acknowledge the task's removal from load balancing in time. They may have
+/// routed connections to the task until it stopped.
 fn unheard(nodes: &[String]) -> String {
     match nodes {
         [] => String::new(),

@@ -1,4 +1,4 @@
-//! `--timeout` for commands that wait for one operation, and show no progress of tasks.
+//! The `--timeout` flag for commands that wait for a single operation and show no task progress.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use crate::values::{duration_ms, show_duration};
 pub struct Timed<A: Args> {
     #[command(flatten)]
     args: A,
-    /// Stop waiting after so long, with exit code 4
+    /// Maximum time to wait; exits with code 4 on timeout
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     timeout: Option<u64>,
 }
 
 impl<A: Args> Timed<A> {
-    /// Runs a command with its own arguments, until it ends or the time is up.
+    /// Runs `command` with the wrapped arguments, subject to the timeout.
     pub(super) async fn run<F>(self, command: impl FnOnce(A) -> F) -> anyhow::Result<Exit>
     where
         F: Future<Output = anyhow::Result<Exit>>,

@@ -1,4 +1,7 @@
-//! `shoal top`: what tasks use of their nodes, the busiest first: live on a terminal, once in a pipe.
+//! `shoal top`: resource usage per task, sorted by CPU. The table refreshes on a terminal and is printed once
+//! to a pipe.
+//!
+//! Rates are computed from the difference between two samples of cumulative counters.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -17,12 +20,12 @@ use crate::render::table::{Table, cut, natural};
 use crate::session::Session;
 use crate::values::show_bytes;
 
-/// Below the options.
+/// Text that `--help` prints after the options.
 pub const HELP: &str = "Examples:\n  shoal top                 # all tasks, live, until Ctrl-C\n  shoal top web db          # those of two services\n  shoal top h2              # those on a node\n  shoal top --no-stream --format json | jq -r 'select(.CPUPercent > 80).Name'\n\nA hundred percent of CPU is one core.";
 
-/// Between the two looks that the first figures come from.
+/// Interval between the first two samples.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// Between the looks of a live display.
+/// Refresh interval of the live display.
 const PAUSE: Duration = Duration::from_secs(2);
 const HEAD: [&str; 8] = [
     "NAME",
@@ -38,10 +41,10 @@ const HEAD: [&str; 8] = [
 /// Arguments of `top`.
 #[derive(Debug, Args)]
 pub struct TopArgs {
-    /// Look once and end, as in a pipe
+    /// Print one result and exit (the default when the output is piped)
     #[arg(long)]
     no_stream: bool,
-    /// table; json: one object a line; or a template such as '{{.Name}} {{.CPUPercent}}'
+    /// Output format: table, json (one object per line), or a template such as '{{.Name}} {{.CPUPercent}}'
     #[arg(
         long,
         value_name = "FORMAT",
@@ -50,12 +53,12 @@ pub struct TopArgs {
         value_parser = ReadsListFormat
     )]
     format: ListFormat,
-    /// Only tasks of these; without any, all
+    /// Services, nodes or tasks to show (default: all tasks)
     #[arg(value_name = "SERVICE|NODE|TASK")]
     wanted: Vec<String>,
 }
 
-/// What one task used between two looks.
+/// A task's latest sample and its rates since the previous sample.
 #[derive(Debug, PartialEq)]
 struct Row {
     now: TaskUsage,
@@ -72,7 +75,7 @@ pub(crate) async fn run(session: &Session, args: TopArgs) -> anyhow::Result<Exit
     if live {
         return tokio::select! {
             ended = follow(&mut cluster, &args.wanted, before) => ended,
-            // The usual end: nothing is wrong.
+            // Ctrl-C is the normal way to quit, so print no error.
             _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
         };
     }
@@ -93,7 +96,7 @@ async fn follow(cluster: &mut Cluster, wanted: &[String], mut before: Look) -> a
         let now = cluster.measure(wanted).await?;
         let (height, width) = terminal.size();
         let lines = screen(&before, &now, height.into(), width.into());
-        // What cannot be cleared is written below.
+        // If clearing fails, the new table is printed below the old one.
         terminal.clear_last_lines(drawn).ok();
         if say(&lines.iter().map(|line| format!("{line}\n")).collect::<String>()) == Heard::Nobody {
             return Ok(Exit::Done);
@@ -104,12 +107,13 @@ async fn follow(cluster: &mut Cluster, wanted: &[String], mut before: Look) -> a
     }
 }
 
-/// The lines that fit a window: the head, the busiest tasks, how many more there are, and who is missing.
+/// Returns the lines that fit the terminal: the header, the busiest tasks, the number of omitted tasks, and
+/// warnings about missing data.
 fn screen(before: &Look, now: &Look, height: usize, width: usize) -> Vec<String> {
     let rows = rows(before, now);
     let missing = now.missing.iter().map(|words| format!("warning: {words}"));
     let mut after: Vec<String> = missing.collect();
-    // The cursor has a line, the head another.
+    // Reserve one line for the header and one for the cursor.
     let room = height.saturating_sub(2 + after.len()).max(1);
     let mut shown = rows.len();
     if shown > room {
@@ -123,7 +127,8 @@ fn screen(before: &Look, now: &Look, height: usize, width: usize) -> Vec<String>
         .collect()
 }
 
-/// The busiest first. A task that was not there before has used nothing yet.
+/// Computes one row per task, sorted by descending CPU usage. A task without a previous sample has rates of
+/// zero.
 fn rows(before: &Look, now: &Look) -> Vec<Row> {
     let known: BTreeMap<&str, &TaskUsage> = before.tasks.iter().map(|one| (one.task.as_str(), one)).collect();
     let mut rows: Vec<Row> = now
@@ -141,7 +146,7 @@ fn rows(before: &Look, now: &Look) -> Vec<Row> {
 fn row(before: Option<&TaskUsage>, now: &TaskUsage) -> Row {
     let (before, used) = (&before.unwrap_or(now).usage, &now.usage);
     let passed_ns = used.at_ns.saturating_sub(before.at_ns).max(1) as f64;
-    // A counter that has begun anew has not run backwards.
+    // Saturate, so that a counter reset gives a rate of zero.
     let each_ns = |before: u64, now: u64| now.saturating_sub(before) as f64 / passed_ns;
     Row {
         now: now.clone(),

@@ -61,7 +61,7 @@ fn cluster_versions(status: &ClusterStatus) -> String {
     format!("Cluster:   level {}\n\n{}", status.level, table.render())
 }
 
-/// The version of a node's agent, with its manager's if that differs.
+/// Returns the version of a node's agent, followed by the version of its manager if the two differ.
 pub(super) fn of_node(row: &NodeRow) -> String {
     match (
         agent_version(row),

@@ -1,4 +1,4 @@
-//! `shoal volume`: what the nodes hold, and what becomes of it.
+//! `shoal volume`: the subcommand definitions, and the implementation of `ls`, `inspect` and `rm`.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -16,34 +16,34 @@ use crate::render::output::{Item, ListArgs, print_list, say};
 use crate::session::Session;
 use crate::values::show_bytes;
 
-/// Commands about volumes.
+/// Subcommands of `shoal volume`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// List the volumes of all nodes
+    /// List volumes on all nodes
     #[command(
         visible_alias = "list",
         after_help = "Filters: name, node, service, stack, label, driver\n\nExample:\n  shoal volume ls --size -f stack=shop"
     )]
     Ls(LsArgs),
-    /// Show all of one or more volumes, on each node that has one
+    /// Display detailed information on one or more volumes, for each node that has them
     #[command(
         after_help = "Examples:\n  shoal volume inspect shop_data\n  shoal volume inspect -f '{{.Node}} {{.Mountpoint}}' shop_data"
     )]
     Inspect(InspectArgs),
-    /// Remove volumes that nothing uses, with their data
+    /// Remove unused volumes and their data
     #[command(
         visible_alias = "remove",
         after_help = "Example:\n  shoal volume rm --node h2 shop_data"
     )]
     Rm(Timed<RmArgs>),
-    /// Save the files of a volume to a file of this machine
+    /// Back up a volume to a local file
     #[command(
         after_help = "The file is a tar archive packed with gzip, which any tar reads, and ends with its checksum. It has its name \
                       only when it is whole.\n\nExamples:\n  shoal volume backup -o data.tar.gz shop_data\n  \
                       shoal volume backup --before 'pg_dump -U shop -f /data/dump.sql' -o db.tar.gz shop_db"
     )]
     Backup(Timed<BackupArgs>),
-    /// Bring a volume back from such a file, all at once
+    /// Restore a volume atomically from a backup file
     #[command(after_help = "Example:\n  shoal volume restore shop_data data.tar.gz")]
     Restore(Timed<RestoreArgs>),
     /// Move local volumes to another node, with the tasks that use them
@@ -56,7 +56,7 @@ pub enum Command {
 pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// Count what they take on the disk, which may last some seconds
+    /// Show disk usage (may take several seconds)
     #[arg(short, long)]
     size: bool,
 }
@@ -66,7 +66,7 @@ pub struct LsArgs {
 pub struct InspectArgs {
     #[command(flatten)]
     shown: ShownArgs,
-    /// Names
+    /// Volume names
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
 }
@@ -74,12 +74,12 @@ pub struct InspectArgs {
 /// Arguments of `volume rm`.
 #[derive(Debug, Args)]
 pub struct RmArgs {
-    /// Where several nodes have a volume of that name: which
+    /// Node to remove the volume from, if several nodes have a volume of that name
     #[arg(long, default_value = "", hide_default_value = true)]
     node: String,
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// Names
+    /// Volume names
     #[arg(required = true, value_name = "VOLUME")]
     volumes: Vec<String>,
 }
@@ -110,7 +110,7 @@ async fn list(session: &Session, args: LsArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// Says whose volumes are missing in what is shown.
+/// Prints a warning for each node that did not report its volumes.
 pub(super) fn tell_silent(found: &Volumes) {
     let missing = |(node, why): &(String, String)| format!("the volumes of node {node} are not known: {why}");
     warn(&found.silent.iter().map(missing).collect::<Vec<_>>());
@@ -137,7 +137,8 @@ fn item(row: &VolumeRow, sizes: Sizes) -> Item {
     }
 }
 
-/// What is not as it should be between the cluster and the node.
+/// Returns the `NOTE` column: a move in progress, or a mismatch between the cluster's record and the node's
+/// report.
 fn note(row: &VolumeRow) -> &'static str {
     let local = row.seen.as_ref().is_some_and(|seen| seen.driver == "local");
     match (&row.known, &row.seen) {
@@ -185,7 +186,7 @@ async fn look(session: &Session, args: &InspectArgs) -> anyhow::Result<Exit> {
     result
 }
 
-/// The volumes of exactly that name, of those that were found.
+/// Returns the volumes with exactly this name, or an error if there are none.
 fn named<'a>(found: &'a Volumes, name: &str) -> anyhow::Result<Vec<&'a VolumeRow>> {
     let rows: Vec<&VolumeRow> = found.rows.iter().filter(|row| row.name == name).collect();
     if rows.is_empty() {
@@ -195,7 +196,8 @@ fn named<'a>(found: &'a Volumes, name: &str) -> anyhow::Result<Vec<&'a VolumeRow
     Ok(rows)
 }
 
-/// Which node is meant the manager says, as it does when one is removed.
+/// Builds the list filters for `volume rm`. The manager resolves `--node`, so the listing and the removal
+/// select the same node.
 fn filters(args: &RmArgs) -> Vec<String> {
     let names = args.volumes.iter().map(|name| format!("name={name}"));
     let node = (!args.node.is_empty()).then(|| format!("node={}", args.node));

@@ -1,5 +1,7 @@
-//! `shoal volume backup` and `restore`: a volume's files to a file of this machine, and back. What lies under the name that
-//! was given is whole and checked, or it is not there; only what goes into a pipe is checked when it is gone.
+//! `shoal volume backup` and `shoal volume restore`: stream a volume's contents to or from a local file.
+//!
+//! A backup file gets its final name only after its checksum is verified, so a failed backup leaves no
+//! partial file. Output to a pipe can be verified only after it has been written.
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _, Write as _};
@@ -23,37 +25,37 @@ use crate::values::show_bytes;
 /// Arguments of `volume backup`.
 #[derive(Debug, Args)]
 pub struct BackupArgs {
-    /// File to write, or - for standard output: a tar archive packed with gzip, which ends with its checksum
+    /// Output file, or - for standard output (a gzipped tar archive that ends with its checksum)
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     output: PathBuf,
-    /// Where several nodes have a volume of that name: which
+    /// Node to back up from, if several nodes have a volume of that name
     #[arg(long, default_value = "", hide_default_value = true)]
     node: String,
-    /// Copy files that a task may change meanwhile
+    /// Allow the backup while a task uses the volume; files may change during the copy
     #[arg(long)]
     live: bool,
-    /// Run this in the task that uses the volume, before its files are read; implies --live
+    /// Command to run before the backup, in the task that uses the volume; implies --live
     #[arg(long, value_name = "COMMAND", default_value = "", hide_default_value = true)]
     before: String,
-    /// Run this there afterwards, however the backup went
+    /// Command to run in that task after the backup, even if the backup fails
     #[arg(long, value_name = "COMMAND", default_value = "", hide_default_value = true)]
     after: String,
-    /// The volume
+    /// Volume name
     volume: String,
 }
 
 /// Arguments of `volume restore`.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// Node on which the volume is made, where it is not there yet
+    /// Node to create the volume on, if it does not exist yet
     #[arg(long, default_value = "", hide_default_value = true)]
     node: String,
-    /// Put the backup in the place of what the volume holds, which is then gone
+    /// Replace the volume's existing contents, which are deleted
     #[arg(long)]
     replace: bool,
-    /// The volume
+    /// Volume name
     volume: String,
-    /// What `shoal volume backup` wrote
+    /// Backup file written by `shoal volume backup`
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
 }
@@ -104,7 +106,7 @@ where
     Ok(bytes)
 }
 
-/// Shown on a terminal only.
+/// Creates a spinner with a byte count. It is drawn only on a terminal.
 fn progress() -> ProgressBar {
     let style = ProgressStyle::with_template("{binary_bytes} {binary_bytes_per_sec}");
     ProgressBar::new_spinner().with_style(style.expect("the template is right"))
@@ -113,7 +115,7 @@ fn progress() -> ProgressBar {
 pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Result<Exit> {
     let cannot = || format!("cannot read {}", args.file.display());
     let mut file = File::open(&args.file).with_context(cannot)?;
-    // Before anything is asked of the cluster.
+    // Verify the checksum before contacting the cluster.
     if let Err(broken) = check(&mut file).with_context(cannot)? {
         let message = format!("{} is no backup: {broken}", args.file.display());
         return Err(Ends::with(Exit::Usage, message));
@@ -140,7 +142,8 @@ pub(super) async fn restore(session: &Session, args: RestoreArgs) -> anyhow::Res
     Ok(Exit::Done)
 }
 
-/// Only a whole backup takes a volume's place.
+/// Returns the message for an interrupted restore. Only a complete upload replaces the volume, so the volume
+/// is unchanged if bytes were still unsent.
 fn interrupted(volume: &str, lacks_some: bool) -> String {
     if lacks_some {
         return "interrupted, the volume is as it was".to_owned();
@@ -162,7 +165,8 @@ fn check(file: &mut File) -> std::io::Result<Result<(), Broken>> {
     }
 }
 
-/// The file piece by piece, for as long as it can be read: what then lacks its end is refused.
+/// Streams the file in chunks. A read error ends the stream early, and the receiver then rejects the
+/// truncated backup.
 fn pieces(file: File, progress: ProgressBar) -> impl Stream<Item = Vec<u8>> + Send + 'static {
     futures::stream::unfold((file, progress), async |(mut file, progress)| {
         let mut piece = vec![0; PIECE_BYTES_MAX];

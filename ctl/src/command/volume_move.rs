@@ -67,7 +67,8 @@ pub(super) async fn run(session: &Session, args: MoveArgs) -> anyhow::Result<Exi
     .await
 }
 
-/// Waits until every volume has moved. The wait has no default timeout, because the leader ends a move whose nodes are lost.
+/// Waits until every volume has moved. There is no default timeout, because the leader ends a move if it
+/// loses one of the nodes involved.
 async fn follow(cluster: &mut Cluster, started: &StartedMove, wait: WaitArgs) -> anyhow::Result<()> {
     let mut printed = BTreeSet::new();
     loop {

@@ -1,4 +1,7 @@
-//! `shoal why`: the verdict of each node with its numbers, the nearest fix, and the chain of causes.
+//! `shoal why`: prints a manager's explanation of the state of a task, service or node.
+//!
+//! The output has the scheduling result for each node, suggested fixes, and the events that led to the
+//! current state.
 
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
@@ -10,23 +13,23 @@ use crate::render::table::Table;
 use crate::render::{escape, inspect};
 use crate::session::Session;
 
-/// Below the options.
+/// Text that `--help` prints after the options.
 pub const HELP: &str = "Examples:\n  shoal why web            # a service: each slot that is not as wanted, and why\n  shoal why web.2          # a task: what every node says to it, and what would help\n  shoal why --kind node h3 # a node: why it is down or takes nothing, and what waits for it\n  shoal why web.2 --format json";
 
 /// Arguments of `why`.
 #[derive(Debug, Args)]
 pub struct WhyArgs {
-    /// A task such as web.2, a service or a node: a name, an id or a unique part of it
+    /// Task (such as web.2), service or node, by name, ID or a unique part of it
     #[arg(value_name = "TASK|SERVICE|NODE")]
     wanted: String,
-    /// What is meant, where the name alone may mean more: task, service or node
+    /// Object type, if the name is ambiguous: task, service or node
     #[arg(long, value_name = "KIND", hide_possible_values = true)]
     kind: Option<KindOf>,
     #[command(flatten)]
     output: FormatArgs,
 }
 
-/// What can be asked about.
+/// The type of object to explain.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum KindOf {
     /// A task.
@@ -92,7 +95,8 @@ fn matters(all: &[Matter]) -> String {
     table.render()
 }
 
-/// One row for each thing that stands in the way, so that a second one is not overlooked.
+/// Renders the per-node scheduling results. Each obstacle gets its own row, so that a second one is not
+/// overlooked.
 fn verdicts(all: &[Verdict]) -> String {
     let mut table = Table::new(&["NODE", "VERDICT"]);
     for one in all {

@@ -1,5 +1,5 @@
-//! The words of a line that is being typed, read along the command's own definition: what stands there already, and what
-//! kind of word the cursor is in. Pure: asks nobody for names.
+//! Parses a partial command line against the clap definition, to find the current subcommand, the options
+//! already given and the kind of argument at the cursor. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -8,35 +8,35 @@ use clap::{Arg, ArgAction, Command};
 use super::Candidate;
 use super::wants::{self, Want};
 
-/// What is expected where the cursor is.
+/// The kind of argument that is expected at the cursor.
 enum Place<'a> {
-    /// A command, an option, or a value by its place.
+    /// A subcommand, an option or a positional argument.
     Word,
     /// The value of an option.
     Value(&'a Arg),
 }
 
-/// Where the words lead.
+/// Parser state of a command line, up to the cursor.
 pub(super) struct Line<'a> {
     command: &'a Command,
-    /// Names of the commands, the program's left out.
+    /// Subcommand names so far, without the program name.
     path: Vec<&'a str>,
     place: Place<'a>,
-    /// What stands before what is typed of a value, in the same word: `--context=`.
+    /// The option prefix when the value at the cursor is attached to its option, such as `--context=`.
     before: String,
     typed: String,
-    /// Options that were given.
+    /// Ids of the options given so far.
     options: BTreeSet<String>,
-    /// Values by their place, of the innermost command.
+    /// Positional arguments of the innermost subcommand.
     values: Vec<String>,
-    /// After `--`, or in words that belong to somebody else's command.
+    /// Set after `--`, and within trailing arguments such as a container's command.
     only_values: bool,
     host: Option<String>,
     context: Option<String>,
 }
 
 impl<'a> Line<'a> {
-    /// Reads the words after the program's name. The last is the one at the cursor.
+    /// Parses the arguments after the program name. The last one is the partial argument at the cursor.
     pub(super) fn read(command: &'a Command, words: &[String]) -> Self {
         let mut line = Self {
             command,
@@ -60,7 +60,7 @@ impl<'a> Line<'a> {
         line
     }
 
-    /// A word that is complete.
+    /// Consumes a complete argument.
     fn take(&mut self, word: &str) {
         if let Place::Value(option) = self.place {
             self.place = Place::Word;
@@ -95,7 +95,7 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// Letters, of which the last may have a value: in the same word, or in the next.
+    /// Consumes a group of short options. The last may have a value, either attached or in the next argument.
     fn take_short(&mut self, word: &str) {
         let mut letters = word.chars().skip(1);
         while let Some(letter) = letters.next() {
@@ -117,13 +117,13 @@ impl<'a> Line<'a> {
     fn give(&mut self, option: &Arg, value: &str) {
         match option.get_id().as_str() {
             "context" => self.context = Some(value.to_owned()),
-            // Elsewhere it is a line of the hosts file.
+            // After a subcommand, `--host` is an `/etc/hosts` entry and not the manager's address.
             "host" if self.path.is_empty() => self.host = Some(value.to_owned()),
             _ => {}
         }
     }
 
-    /// The word at the cursor.
+    /// Consumes the partial argument at the cursor.
     fn stop_at(&mut self, word: &str) {
         word.clone_into(&mut self.typed);
         let option = word.split_once('=').filter(|_| word.starts_with("--"));
@@ -157,14 +157,14 @@ impl<'a> Line<'a> {
             .find(|arg| arg.get_long() == Some(name))
     }
 
-    /// The argument that takes the value at the cursor by its place.
+    /// Returns the positional argument that the next value belongs to.
     fn by_place(&self) -> Option<&'a Arg> {
         let args: Vec<&Arg> = self.command.get_positionals().collect();
         let repeated = args.last().filter(|last| takes_many(last));
         args.get(self.values.len()).or(repeated).copied()
     }
 
-    /// The argument whose value is typed.
+    /// Returns the option or positional argument that takes the value at the cursor.
     fn arg(&self) -> Option<&'a Arg> {
         match self.place {
             Place::Value(option) => Some(option),
@@ -177,25 +177,25 @@ impl<'a> Line<'a> {
         !self.only_values && self.typed.starts_with('-')
     }
 
-    /// What is wanted beside what [`Line::offers`] has.
+    /// Returns the source of any candidates in addition to those from [`Line::offers`].
     pub(super) fn want(&self) -> Want {
-        // Only commands about one stack name it first.
+        // Only `stack` subcommands use this value. Their first positional argument is the stack name.
         let stack = self.values.first().map(String::as_str);
         self.arg()
             .map_or(Want::Nothing, |arg| wants::of(&self.path, arg, stack))
     }
 
-    /// What stands before what is typed of the value.
+    /// Returns the option prefix of the value at the cursor, such as `--context=`, or an empty string.
     pub(super) fn before(&self) -> &str {
         &self.before
     }
 
-    /// What is typed of the word, or of the option's value.
+    /// Returns the partial text at the cursor, without the option prefix.
     pub(super) fn typed(&self) -> &str {
         &self.typed
     }
 
-    /// Whether a name stands there already among those that the argument takes.
+    /// Returns whether `name` has already been given for the repeatable positional argument.
     pub(super) fn is_given(&self, name: &str) -> bool {
         let own = matches!(self.place, Place::Word);
         let is_it = |value: &String| value == name || value.split_once('=').is_some_and(|(n, _)| n == name);
@@ -203,17 +203,17 @@ impl<'a> Line<'a> {
         own && self.values.iter().skip(first).any(is_it)
     }
 
-    /// `--host`, where it was given.
+    /// Returns the value of the global `--host` option.
     pub(super) fn host(&self) -> Option<&str> {
         self.host.as_deref()
     }
 
-    /// `--context`, where it was given.
+    /// Returns the value of `--context`.
     pub(super) fn context(&self) -> Option<&str> {
         self.context.as_deref()
     }
 
-    /// Commands, options and listed values that begin like what is typed.
+    /// Returns the subcommands, options and enumerated values that start with the typed text.
     pub(super) fn offers(&self) -> Vec<Candidate> {
         if matches!(self.place, Place::Word) && self.is_option() {
             return self.options();
@@ -234,7 +234,7 @@ impl<'a> Line<'a> {
         })
     }
 
-    /// Options that were not given yet, or may be given again.
+    /// Returns the matching options that are repeatable or have not been given yet.
     fn options(&self) -> Vec<Candidate> {
         let again = |arg: &Arg| matches!(arg.get_action(), ArgAction::Append | ArgAction::Count);
         let open = |arg: &&Arg| {
@@ -256,7 +256,7 @@ impl<'a> Line<'a> {
         found
     }
 
-    /// The values that the argument lists itself.
+    /// Returns the matching possible values that clap defines for the argument.
     fn listed_values(&self) -> Vec<Candidate> {
         let listed = self.arg().map(Arg::get_possible_values).unwrap_or_default();
         let fits = listed
@@ -274,7 +274,7 @@ fn takes_value(option: &Arg) -> bool {
     option.get_action().takes_values()
 }
 
-/// Whether its value is in the next word.
+/// Returns whether the option takes its value from the next argument.
 fn takes_next(option: &Arg) -> bool {
     takes_value(option) && !option.is_require_equals_set()
 }

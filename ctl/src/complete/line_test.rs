@@ -1,4 +1,4 @@
-//! What could stand in a line, without any cluster.
+//! Tests of completion without a cluster: subcommands, options, enumerated values and files.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use super::wants::{self, Want};
 use super::{Patience, Surroundings, answer};
 use crate::cli::Cli;
 
-/// Arguments whose values nobody can know before they are typed: numbers, labels, new names, what is in a file.
+/// Ids of arguments that take free-form values and so have no candidates, such as numbers, labels and new
+/// names.
 const FREE: &[&str] = &[
     "ack_timeout",
     "address_pool",
@@ -98,9 +99,9 @@ fn options_are_offered_once_unless_they_may_be_given_again() {
     assert!(offered(&["service", "ls", "--format", "json", "--fo"]).is_empty());
     assert_eq!(offered(&["service", "ls", "-f", "name=a", "--fi"]), ["--filter"]);
     assert!(offered(&["service", "rm", "-"]).contains(&"-d".to_owned()));
-    // A global option, after the verb.
+    // Global options are also completed after a subcommand.
     assert_eq!(offered(&["service", "ls", "--cont"]), ["--context"]);
-    // Refused ones are hidden in the help, and here.
+    // Unsupported options are hidden from completion, as they are from the help.
     assert!(offered(&["service", "create", "--cred"]).is_empty());
 }
 
@@ -138,7 +139,7 @@ fn words_of_somebody_elses_command_are_not_ours() {
     assert!(offered(&["service", "create", "nginx:1.27", "--na"]).is_empty());
     assert!(offered(&["service", "create", "--", "--na"]).is_empty());
     assert_eq!(offered(&["service", "create", "--na"]), ["--name"]);
-    // The value of an option is none of our commands, whatever it looks like.
+    // An option's value is never parsed as a subcommand, even if the name matches.
     assert_eq!(offered(&["--host", "service", "sta"]), ["stack"]);
     assert_eq!(
         offered(&["service", "update", "--args", "--image", "--imag"]),
@@ -146,7 +147,8 @@ fn words_of_somebody_elses_command_are_not_ours() {
     );
 }
 
-/// All arguments of a command and those below it, with the commands' names.
+/// Calls `seen` with the subcommand path and each argument of `command`, recursing into its visible
+/// subcommands.
 fn visit<'a>(command: &'a Command, path: &[&'a str], seen: &mut impl FnMut(&[&str], &clap::Arg)) {
     for arg in command.get_arguments() {
         seen(path, arg);

@@ -1,4 +1,4 @@
-//! Names from a manager that answers, from one that does not, and from the one that the line is for.
+//! Tests of name completion against fake managers, including timeouts and the choice of cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use crate::client::house_test::{DAY_MS, House, manager, operator};
 use crate::clock;
 use crate::context::Contexts;
 
-/// No test waits that long.
+/// Timeouts that no test reaches.
 const LONG: Patience = Patience {
     connect: Duration::from_secs(60),
     all: Duration::from_secs(60),
 };
 
-/// A workstation whose contexts are in a folder, with the manager at `host` where the line names none.
+/// Returns an environment with its contexts in `folder` and `host` as the default manager socket.
 fn workstation(folder: &Path, host: Option<&Path>) -> Surroundings {
     Surroundings {
         contexts: Some(Contexts::in_dir(folder)),
@@ -30,7 +30,7 @@ fn workstation(folder: &Path, host: Option<&Path>) -> Surroundings {
     }
 }
 
-/// The words that the answer offers to a line, without what it says about them.
+/// Returns the candidates for a command line, without their descriptions.
 async fn offered(around: &Surroundings, line: &[&str]) -> Vec<String> {
     let words: Vec<String> = line.iter().map(|word| (*word).to_owned()).collect();
     let answer = answer(Cli::command(), &words, around).await;
@@ -103,7 +103,7 @@ async fn each_argument_takes_names_of_its_own_kind() {
         (&["run", "--service", "we"], &["web"]),
         (&["run", "--network", ""], &["back"]),
         (&["why", "shop_a"], &["shop_api", "shop_api.h2"]),
-        // An id as tables show it, where no name fits.
+        // If no name matches, completion falls back to short ids.
         (&["why", "yy"], &["yyyyyyyyyyyy"]),
     ];
     for (line, wanted) in cases {
@@ -126,7 +126,7 @@ async fn a_few_words_stand_beside_a_name() {
 async fn a_manager_that_never_answers_is_given_up() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("sock");
-    // Its connections live: nothing but our own patience ends the call.
+    // The connection stays open, so only the completion timeout can end the call.
     Manager::Silent.listen(&socket);
     let soon = Duration::from_millis(50);
     let here = Surroundings {
@@ -146,12 +146,12 @@ async fn without_a_manager_commands_and_options_are_offered_all_the_same() {
     let here = workstation(folder.path(), Some(&gone));
     assert!(offered(&here, &["why", ""]).await.is_empty());
     assert_eq!(offered(&here, &["why", "--k"]).await, ["--kind"]);
-    // A context that is not there is no error in the line either.
+    // An unknown context gives no candidates and no error.
     let line = ["--context", "gone", "service", "inspect", ""];
     assert!(offered(&here, &line).await.is_empty());
 }
 
-/// Makes a cluster with this one service known as a context.
+/// Starts a fake manager with one service, and saves a context for it under `name`.
 async fn context(folder: &Path, name: &str, service: &'static str) {
     let house = House::new();
     let now = clock::now().as_ms();
@@ -198,14 +198,14 @@ async fn the_line_says_which_cluster_is_asked() {
     for (line, wanted) in cases {
         assert_eq!(offered(&here, line).await, *wanted, "{line:?}");
     }
-    // The address that the line names goes before the one of the surroundings.
+    // `--host` on the command line takes precedence over the environment.
     let socket = folder.path().join("sock");
     Manager::Holds("local").listen(&socket);
     let host = format!("unix://{}", socket.display());
     let elsewhere = workstation(folder.path(), Some(&folder.path().join("gone")));
     let line = ["--host", &host, "service", "ps", ""];
     assert_eq!(offered(&elsewhere, &line).await, ["local"]);
-    // Under a command, `--host` is a line of the hosts file.
+    // After a subcommand, the `--host` options add `/etc/hosts` entries and do not select a manager.
     let line = ["service", "update", "--host-add", "a:10.0.0.1", ""];
     assert_eq!(
         offered(&workstation(folder.path(), Some(&socket)), &line).await,
@@ -216,7 +216,7 @@ async fn the_line_says_which_cluster_is_asked() {
 #[tokio::test]
 async fn looking_leaves_the_context_as_it_is() {
     let folder = tempfile::tempdir().unwrap();
-    // Past its half life: any other command would renew it.
+    // The certificate is past half its lifetime, so any other command would renew it.
     context(folder.path(), "prod", "billing").await;
     let kept = |name: &str| {
         let file = folder.path().join("contexts/prod").join(name);

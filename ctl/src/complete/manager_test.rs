@@ -1,4 +1,4 @@
-//! A manager that is one in name only: it answers the lists that completion asks for, or nothing at all.
+//! A fake manager for completion tests. It serves fixed responses to the list RPCs, or never responds.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -15,19 +15,20 @@ use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-/// What it holds.
+/// The behaviour of the fake manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Manager {
-    /// A stack `shop` with two services, `web` without a stack, two nodes, and one of everything else.
+    /// Serves a stack `shop` with two services, a standalone service `web`, three tasks, two nodes, and one
+    /// object of every other type.
     Full,
-    /// One service of this name.
+    /// Serves one service with this name.
     Holds(&'static str),
-    /// It takes calls and never answers one.
+    /// Accepts requests and never responds.
     Silent,
 }
 
 impl Manager {
-    /// Listens on a socket until the runtime ends.
+    /// Serves on a Unix socket until the runtime shuts down.
     pub(crate) fn listen(self, socket: &Path) {
         let listener = UnixListener::bind(socket).expect("the socket is free");
         let incoming = UnixListenerStream::new(listener);
@@ -133,7 +134,7 @@ async fn full(request: http::Request<Body>) -> http::Response<Body> {
     }
 }
 
-/// One answer to a call whose question does not matter.
+/// Returns a fixed response, ignoring the request's content.
 async fn answer<A>(request: http::Request<Body>, answer: A) -> http::Response<Body>
 where
     A: Message + Clone + Default + Send + Sync + 'static,
@@ -146,7 +147,7 @@ where
     Grpc::new(codec).unary(fixed, request).await
 }
 
-/// All services, or those of the stack that the filter names.
+/// Handles `ListServices`, including the filter `stack=shop`.
 async fn services(request: http::Request<Body>) -> http::Response<Body> {
     let codec: ProstCodec<wire::ListServicesResponse, wire::ListRequest> = ProstCodec::default();
     let listed = tower::service_fn(|asked: Request<wire::ListRequest>| async move {
@@ -164,7 +165,7 @@ async fn services(request: http::Request<Body>) -> http::Response<Body> {
     Grpc::new(codec).unary(listed, request).await
 }
 
-/// An id whose end, which tables show, is this letter twelve times.
+/// Returns an id that has `letter` repeated twelve times as its short form.
 fn id(letter: &str) -> String {
     format!("{}{}", "0".repeat(13), letter.repeat(12))
 }

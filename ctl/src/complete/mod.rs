@@ -1,5 +1,16 @@
-//! What could stand where the cursor is: the words of the line so far in, candidates out. The scripts for shells ask
-//! through `shoal __complete`. Never waits long, and never says what went wrong: a line is being typed.
+//! Shell completion.
+//!
+//! The shell scripts pass the current command line to the hidden command `shoal __complete`, which prints the
+//! candidates:
+//!
+//! 1. `line` parses the partial command line. Subcommands, options and enumerated values come from the clap
+//!    definition.
+//! 2. `wants` maps the argument at the cursor to a further source of values: files, directories or object
+//!    names.
+//! 3. Object names are fetched from a manager, and context names from the local configuration.
+//!
+//! Completion runs while the user types, so it uses short timeouts and never prints an error. If no manager
+//! responds, the object names are left out.
 
 mod line;
 #[cfg(test)]
@@ -24,17 +35,17 @@ use crate::client::{Cluster, Freshness, Name, Named, Target};
 use crate::context::Contexts;
 use crate::render::table::natural;
 
-/// How long a manager is waited for.
+/// Timeouts for fetching names from a manager.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
-    /// Until one is reached.
+    /// Timeout for connecting.
     pub connect: Duration,
-    /// Until its answers are there, reaching it included.
+    /// Timeout for the whole lookup, including the connection.
     pub all: Duration,
 }
 
 impl Default for Patience {
-    /// Longer, and whoever typed would wonder whether the shell hangs.
+    /// The defaults are short, so that the shell does not appear to hang.
     fn default() -> Self {
         Self {
             connect: Duration::from_millis(300),
@@ -43,42 +54,46 @@ impl Default for Patience {
     }
 }
 
-/// From where live names come.
+/// The settings that completion uses to reach a manager.
 #[derive(Debug, Clone)]
 pub struct Surroundings {
-    /// Clusters this workstation knows; none where there is no home.
+    /// The saved contexts, or `None` if the user has no home directory.
     pub contexts: Option<Contexts>,
-    /// The manager to ask, where the line names none: `SHOAL_HOST`.
+    /// The value of `SHOAL_HOST`, used if the command line has no `--host`.
     pub host: Option<String>,
-    /// How long it is waited for.
+    /// Timeouts for the requests to the manager.
     pub patience: Patience,
 }
 
-/// One thing that could stand there.
+/// A completion candidate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Candidate {
-    /// The whole word.
+    /// The full text of the completed argument.
     word: String,
-    /// A few words about it; may be empty.
+    /// A short description; may be empty.
     about: String,
 }
 
-/// What the shell adds to the candidates, or leaves out.
+/// An instruction to the shell that accompanies the candidates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Manner {
-    /// Nothing: a blank follows the word.
+    /// Append a space after the completed argument, as usual.
     Plain,
-    /// No blank follows: more of the word is to be typed.
+    /// Append no space, because the argument continues.
     Open,
-    /// Files, by the shell's own rules.
+    /// Use the shell's own file completion.
     Files,
-    /// Folders, by the shell's own rules.
+    /// Use the shell's own directory completion.
     Folders,
 }
 
-/// The answer to a script: a line for each candidate, `WORD` or `WORD<tab>ABOUT`; a line that begins with a colon says
-/// what else the shell is to do: `:files`, `:folders`, `:nospace`. `words` are those after the program's name, up to the
-/// one at the cursor, which may be empty.
+/// Returns the output of `shoal __complete`.
+///
+/// `words` are the arguments after the program name, up to and including the one at the cursor, which may be
+/// empty.
+///
+/// The output has one line per candidate: `WORD` or `WORD<tab>DESCRIPTION`. A line that starts with a colon
+/// is a directive to the shell: `:files`, `:folders` or `:nospace`.
 pub async fn answer(command: Command, words: &[String], around: &Surroundings) -> String {
     let mut command = command;
     command.build();
@@ -106,7 +121,7 @@ fn print(found: &[Candidate], manner: Manner) -> String {
         Manner::Folders => ":folders\n".to_owned(),
     };
     for Candidate { word, about } in found {
-        // What would break a line could not be a word of the command line anyway.
+        // Skip candidates that would break the line format or look like a directive.
         if word.contains(char::is_control) || word.starts_with(':') {
             continue;
         }
@@ -121,7 +136,7 @@ fn print(found: &[Candidate], manner: Manner) -> String {
     out
 }
 
-/// Live names that fit what is typed; ids only where no name does.
+/// Returns the object names that start with the typed text. Falls back to ids if no name matches.
 async fn live(kind: &Kind, line: &Line<'_>, around: &Surroundings) -> Vec<Candidate> {
     let mut names = names(kind, line, around).await;
     names.retain(|known| !line.is_given(&known.name) && !line.is_given(&known.id));
@@ -150,13 +165,14 @@ async fn names(kind: &Kind, line: &Line<'_>, around: &Surroundings) -> Vec<Name>
         return context_names(around.contexts.as_ref());
     }
     let mut found = Vec::new();
-    // What is there when time is up counts.
+    // On timeout, use the names received so far.
     let asked = ask(&wanted, line, around, &mut found);
     timeout(around.patience.all, asked).await.ok();
     found
 }
 
-/// Nothing is told of what fails: there is nobody to read it.
+/// Connects to a manager and appends its object names to `found`. Errors are ignored, because completion
+/// cannot display them.
 async fn ask(wanted: &[Named], line: &Line<'_>, around: &Surroundings, found: &mut Vec<Name>) -> Option<()> {
     let host = line.host().or(around.host.as_deref());
     let target = match &around.contexts {

@@ -1,20 +1,21 @@
-//! The scripts that make a shell ask `shoal __complete`. They know no command and no option, so they never grow old.
+//! The completion scripts for each shell. They delegate to `shoal __complete` and list no commands or options
+//! themselves, so an installed script stays valid across upgrades.
 
 use clap::ValueEnum;
 
-/// A shell that completes words.
+/// A shell that supports completion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Shell {
-    /// GNU Bash, 4 or newer.
+    /// Bash 4 or later.
     Bash,
-    /// Z shell.
+    /// Zsh.
     Zsh,
-    /// fish, 3 or newer.
+    /// fish 3 or later.
     Fish,
 }
 
 impl Shell {
-    /// What the shell is to read.
+    /// Returns the completion script for this shell.
     #[must_use]
     pub const fn script(self) -> &'static str {
         match self {

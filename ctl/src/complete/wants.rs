@@ -1,39 +1,40 @@
-//! Which live names an argument takes, by the command it belongs to and its own name. Pure.
+//! Maps an argument, identified by its subcommand path and its clap id, to the source of its completion
+//! candidates.
 
 use clap::{Arg, ValueHint};
 
 use crate::client::Named;
 
-/// What could be the value of an argument, beside the values it lists itself.
+/// The source of an argument's candidates, in addition to the possible values that clap defines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Want {
-    /// Nothing that is known here.
+    /// No further candidates.
     Nothing,
-    /// A file.
+    /// File paths.
     Files,
-    /// A folder.
+    /// Directory paths.
     Folders,
-    /// Something with a name.
+    /// Names of cluster objects or contexts.
     Live(Kind),
 }
 
-/// What has a name.
+/// The set of names that an argument accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// A context of this workstation.
+    /// Locally saved contexts.
     Contexts,
-    /// One kind of thing in the cluster.
+    /// Cluster objects of one type.
     One(Named),
-    /// One of these services with the number of its replicas behind an `=`.
+    /// Services in the form `NAME=REPLICAS`.
     Scales(Named),
-    /// A service or one of its tasks.
+    /// Services and tasks.
     ServicesAndTasks,
-    /// A task, a service or a node.
+    /// Services, nodes and tasks.
     All,
 }
 
 impl Kind {
-    /// Of what the cluster is asked; of nothing for what this workstation knows.
+    /// Returns the object types to fetch from the cluster. Empty for contexts, which are local.
     pub(super) fn named(&self) -> Vec<Named> {
         match self {
             Self::Contexts => Vec::new(),
@@ -43,7 +44,7 @@ impl Kind {
         }
     }
 
-    /// What stands behind the name in any case.
+    /// Returns the text to append to each completed name.
     pub(super) const fn after(&self) -> &'static str {
         match self {
             Self::Scales(_) => "=",
@@ -52,7 +53,8 @@ impl Kind {
     }
 }
 
-/// What an argument of the command `noun verb` takes; `stack` is the stack that the line names before it, where it does.
+/// Returns the source of candidates for `arg` of the subcommand at `path`. `stack` is the stack name that
+/// precedes the argument on the command line, if any.
 pub(super) fn of(path: &[&str], arg: &Arg, stack: Option<&str>) -> Want {
     match arg.get_value_hint() {
         ValueHint::AnyPath | ValueHint::FilePath => return Want::Files,
@@ -98,7 +100,7 @@ fn of_service(verb: &str, id: &str) -> Want {
 }
 
 fn of_stack(verb: &str, id: &str, stack: Option<&str>) -> Want {
-    // Where no stack stands before them they are taken by their full names.
+    // Without a stack name on the command line, complete full service names.
     let services = || stack.map_or(Named::Services, |stack| Named::ServicesOf(stack.to_owned()));
     match (id, stack) {
         ("only", _) => one(services()),

@@ -1,5 +1,7 @@
-//! Files of this machine, read up to a limit. What is no file is not opened: a device has no length and never ends, and a
-//! pipe waits for somebody to write.
+//! Reads local files up to a size limit.
+//!
+//! Only regular files and inherited file descriptors are opened, because a device may never reach end of file
+//! and opening a named pipe blocks until it has a writer.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -7,35 +9,34 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Where a shell's `<(…)` and standard input are found: open already, so reading them waits for nobody new.
+/// Paths of inherited file descriptors: process substitution (`<(…)`) and standard input. They are already
+/// open, so they are allowed even if they are pipes.
 const OPEN: [&str; 3] = ["/dev/fd", "/proc/self/fd", "/dev/stdin"];
 
-/// Why a file is not read, in words that stand behind its name.
+/// An error from reading a file. The message is worded to follow the file's name.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unreadable {
-    /// It holds files and has no bytes.
     #[error("it is a directory")]
     Directory,
-    /// It is a device, a pipe or a socket.
+    /// The path is a device, a pipe or a socket.
     #[error("it is a device or a pipe, not a file")]
     NoFile,
-    /// It has more bytes than its reader takes.
+    /// The file exceeds this limit in bytes.
     #[error("it is too large, the limit is {0} bytes")]
     TooLarge(usize),
-    /// In the system's own words.
     #[error(transparent)]
     Failed(#[from] std::io::Error),
 }
 
-/// Files that were read already: one that is named many times is in memory once.
+/// A cache of file contents, so that a file that is referenced many times is held in memory once.
 #[derive(Default)]
 pub struct Files(HashMap<PathBuf, Arc<[u8]>>);
 
 impl Files {
-    /// All bytes of a file.
+    /// Returns the contents of a file, from the cache if possible.
     ///
     /// # Errors
-    /// As [`read`].
+    /// Fails in the same cases as [`read`].
     pub(super) fn read(&mut self, path: &Path, limit_bytes: usize) -> Result<Arc<[u8]>, Unreadable> {
         if let Some(known) = self.0.get(path).filter(|known| known.len() <= limit_bytes) {
             return Ok(Arc::clone(known));
@@ -46,10 +47,11 @@ impl Files {
     }
 }
 
-/// All bytes of a file.
+/// Reads a whole file.
 ///
 /// # Errors
-/// It cannot be read, is no file, or has more bytes than the limit.
+/// Fails on an I/O error, if the path is not a regular file or an inherited descriptor, or if the file
+/// exceeds `limit_bytes`.
 fn read(path: &Path, limit_bytes: usize) -> Result<Vec<u8>, Unreadable> {
     let about = fs::metadata(path)?;
     if about.is_dir() {
@@ -62,7 +64,8 @@ fn read(path: &Path, limit_bytes: usize) -> Result<Vec<u8>, Unreadable> {
         return Err(Unreadable::TooLarge(limit_bytes));
     }
     let mut bytes = Vec::new();
-    // It may grow meanwhile, or not know its length: one byte more than allowed tells that.
+    // The file may grow, or may not report its length. Read one extra byte to detect that it exceeds the
+    // limit.
     let mut file = File::open(path)?.take(limit_bytes as u64 + 1);
     file.read_to_end(&mut bytes)?;
     if bytes.len() > limit_bytes {
@@ -71,10 +74,10 @@ fn read(path: &Path, limit_bytes: usize) -> Result<Vec<u8>, Unreadable> {
     Ok(bytes)
 }
 
-/// The text of a file.
+/// Reads a whole file as UTF-8.
 ///
 /// # Errors
-/// As [`read`], and when it is no text, in words that name the file.
+/// Fails in the same cases as [`read`], and on invalid UTF-8. The message includes the path.
 pub(super) fn text(path: &Path, limit_bytes: usize) -> Result<String, String> {
     let shown = path.display();
     let bytes = read(path, limit_bytes).map_err(|error| format!("cannot read {shown}: {error}"))?;

@@ -1,5 +1,5 @@
-//! `build:` in the words of `docker build`, and how its Dockerfile and secrets get there. Builds nothing: who does may be
-//! another program.
+//! Describes each service's `build:` section as a `docker build` invocation, names the images and orders the
+//! builds. The caller runs the builds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,38 +9,39 @@ use super::finding::{Finding, Findings};
 use super::model::{At, Model};
 use super::source::Place;
 
-/// Where the images of services come from.
+/// Whether service images are built before the deploy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Images {
-    /// Each is named, and a registry has it.
+    /// Every service refers to an existing image in a registry.
     #[default]
     Named,
-    /// Services with `build:` have theirs made before they are deployed.
+    /// The images of services with a `build:` section are built first.
     Built,
 }
 
-/// What makes the image of one service.
+/// The `docker build` invocation for one service's image.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Build {
-    /// Where `build:` stands.
+    /// Location of the `build:` key.
     pub place: Place,
-    /// What the image is called; there once the stack has a name.
+    /// The image name. Always set once the stack name is known.
     pub image: Option<String>,
-    /// Services whose images it is built upon, by the name of the context.
+    /// The services that provide base images for this build, keyed by build context name.
     pub bases: BTreeMap<String, String>,
-    /// A folder of this machine, or the address of something that `docker build` fetches.
+    /// The build context: a local directory, or a URL that `docker build` fetches.
     pub context: String,
-    /// The text of the Dockerfile, when it stands in the Compose file.
+    /// The contents of `dockerfile_inline:`.
     pub dockerfile: Option<String>,
-    /// Options of `docker build`.
+    /// Command-line options for `docker build`.
     pub options: Vec<String>,
-    /// What the program must find in its environment: secrets and arguments are given by the name of a variable.
+    /// Environment variables for `docker build`. The options refer to secrets and build arguments by these
+    /// names.
     pub environment: BTreeMap<String, String>,
-    /// What it is built for; empty means this machine's own platform.
+    /// Target platforms; empty means the local platform.
     pub platforms: Vec<Platform>,
 }
 
-/// Values never show: options may hold secrets as well.
+/// Omits the values of options and variables, because both may contain secrets.
 impl std::fmt::Debug for Build {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let names = self
@@ -55,8 +56,10 @@ impl std::fmt::Debug for Build {
     }
 }
 
-/// Gives names to the images that are going to be built and have none, as Compose does: `STACK-SERVICE`. Returns what
-/// makes them by the full names of their services.
+/// Assigns the default image name `STACK-SERVICE` to builds without `image:`, as Compose does, and resolves
+/// references to the images of other services. Reports dependency cycles.
+///
+/// Returns the builds keyed by full service name.
 pub(super) fn named(
     model: &mut Model,
     builds: BTreeMap<String, Build>,
@@ -105,11 +108,11 @@ fn refuse_circles(builds: &BTreeMap<String, Build>, findings: &mut Findings) {
     }
 }
 
-/// The services whose images are made for one, itself last: each after those it is built upon, and none of those that
-/// are done.
+/// Returns the services to build for `name` in dependency order, ending with `name` itself. Skips the
+/// services in `done` and adds the returned ones to it.
 ///
 /// # Errors
-/// Some are built upon each other.
+/// Fails if the base images form a cycle.
 pub fn order<'b>(
     builds: &'b BTreeMap<String, Build>,
     name: &'b str,

@@ -1,9 +1,9 @@
-//! What `docker build` is asked for, by what a file says.
+//! Tests of the `docker build` options that a Compose file produces.
 
 use super::*;
 use crate::compose::{Input, Loaded, Options, load};
 
-/// Loads a file whose images are built; the messages of its findings when it cannot be deployed.
+/// Loads a Compose file with builds enabled. On failure, returns the diagnostic messages.
 fn built(text: &str) -> Result<Loaded, Vec<String>> {
     let options = Options {
         files: vec![Input::Text("compose.yaml".to_owned(), text.to_owned())],

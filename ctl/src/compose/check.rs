@@ -1,5 +1,10 @@
-//! Whether what was read fits together, and whether every key is one we know: all that can be said offline, before
-//! anything is touched. What a key means is in `keys`, the one table.
+//! Offline validation of a Compose project. It runs in three passes and never contacts the cluster:
+//!
+//! 1. `every_key` looks up each key of the merged YAML tree in the `keys` table, and reports unknown and
+//!    unsupported keys.
+//! 2. `model` validates the typed model: names, references, ports and other rules that involve several keys.
+//!    It first adjusts settings that Swarm or Compose accept but the managers would reject.
+//! 3. `specs` runs the managers' own spec validation on the converted services.
 
 mod adjust;
 mod names;
@@ -24,8 +29,9 @@ use super::tree::{Node, Value};
 
 pub use names::{InvalidName, check_stack_name};
 
-/// The table by pattern, and which patterns have keys of their own.
+/// The support status of each key, indexed by key pattern.
 static TABLE: LazyLock<HashMap<&'static str, Verdict>> = LazyLock::new(|| keys::all().collect());
+/// The known child keys of each pattern that has any.
 static CHILDREN: LazyLock<BTreeMap<&'static str, Vec<&'static str>>> = LazyLock::new(|| {
     let mut children: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (pattern, _) in keys::all() {
@@ -35,12 +41,13 @@ static CHILDREN: LazyLock<BTreeMap<&'static str, Vec<&'static str>>> = LazyLock:
     children
 });
 
-/// Looks at every key of a tree and pushes what its verdict says.
+/// Reports every unknown, unsupported or partly supported key in the tree.
 pub fn every_key(tree: &Node, findings: &mut Findings) {
     walk(tree, "", Path::Root, findings);
 }
 
-/// Looks at every key below one that is replaced before the others are looked at.
+/// Checks the keys of a subtree at `pattern`. Used for `include:` and `extends:`, which are expanded and
+/// removed before the whole tree is checked.
 pub fn below(node: &Node, pattern: &str, path: Path<'_>, findings: &mut Findings) {
     walk(node, pattern, path, findings);
 }
@@ -67,7 +74,7 @@ fn walk(node: &Node, pattern: &str, path: Path<'_>, findings: &mut Findings) {
                     Some(_) if unknown::is_workflow(&child, entry) => {
                         Some(unknown::finding(pattern, known, entry, path))
                     }
-                    // Guessing what was meant costs more than saying that it is wrong.
+                    // The error limit is reached, so skip the expensive search for a suggestion.
                     None if findings.is_full() => Some(Finding::error("", "unknown key").at(entry.place)),
                     None => Some(unknown::finding(pattern, known, entry, path)),
                     Some(Verdict::Honoured | Verdict::NoEffect(_) | Verdict::ByValue(_)) => None,
@@ -88,7 +95,8 @@ fn walk(node: &Node, pattern: &str, path: Path<'_>, findings: &mut Findings) {
     }
 }
 
-/// Checks what spans keys, services and objects. `stack` is the stack's name, for the length of full names.
+/// Adjusts and validates the model as a whole. `stack` is the stack name, which counts towards the length of
+/// full names.
 pub fn model(model: &mut Model, stack: &str, findings: &mut Findings) {
     if is_too_large(model, findings) {
         return;
@@ -100,14 +108,15 @@ pub fn model(model: &mut Model, stack: &str, findings: &mut Findings) {
     paths::check(model, findings);
 }
 
-/// Runs the checks that a manager makes without looking at the cluster. `spec` is the converted model.
+/// Runs the manager-side validation that needs no cluster state. `spec` must be the conversion of `model`.
 pub fn specs(model: &Model, spec: &StackSpec, findings: &mut Findings) {
     for ((name, service), spec) in model.services.iter().zip(&spec.services) {
         if let Err(message) = validate::as_request(spec) {
             findings.push(Finding::error(format!("services.{name}"), message).at(service.place));
         }
     }
-    // An existing stack may be larger, because only what a deploy changes counts.
+    // This is only a warning: the limit applies to the objects that one deploy changes, so an existing stack
+    // may be larger.
     let objects = 2 * spec.services.len() + spec.networks.len() + spec.secrets.len() + spec.configs.len() + 1;
     if objects > TRANSACTION_OBJECTS_MAX {
         findings.push(Finding::warning("services", format!(
@@ -117,7 +126,8 @@ pub fn specs(model: &Model, spec: &StackSpec, findings: &mut Findings) {
     }
 }
 
-/// Whether the stack has more objects than one transaction makes. They are not held against each other then.
+/// Reports each object type that alone exceeds the transaction limit, and returns whether there is one. The
+/// caller then skips the cross-object checks.
 fn is_too_large(model: &Model, findings: &mut Findings) -> bool {
     let kinds = [
         ("services", model.services.len()),

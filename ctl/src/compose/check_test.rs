@@ -1,11 +1,11 @@
-//! The table of keys, and how unknown ones are met.
+//! Tests of the key table's consistency and of the diagnostics that it produces.
 
 use super::*;
 use crate::compose::finding::Level;
 use crate::compose::parse::parse;
 use crate::compose::source::Sources;
 
-/// A file in which a key of this pattern stands.
+/// Returns a minimal YAML document that contains a key matching `pattern`.
 fn file_with(pattern: &str) -> String {
     pattern.rsplit('.').fold("x".to_owned(), |value, key| {
         let key = key.replace('*', "a");

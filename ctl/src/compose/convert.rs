@@ -1,5 +1,8 @@
-//! The model → what the cluster is asked for: full names, Swarm's labels and defaults. Decides nothing: whatever could be
-//! wrong was refused before.
+//! Converts a validated model into the `StackSpec` that is sent to the cluster.
+//!
+//! The conversion adds the stack prefix to names, applies Swarm's labels and defaults, and turns mounted
+//! local files into configs and secrets. It cannot fail, because validation has already rejected invalid
+//! input.
 
 mod content;
 mod parts;
@@ -21,21 +24,21 @@ use super::model::{
     Attachment, Model, MountSource, Need, Network, NetworkMode, Owner, Service, Volume, entries,
 };
 
-/// The image as the file had it.
+/// The service label that records the image name as written in the Compose file.
 pub const IMAGE_LABEL: &str = "com.docker.stack.image";
-/// The network of services that name none.
+/// The network for services without a `networks:` key.
 const DEFAULT_NETWORK: &str = "default";
 
-/// Bytes to upload before the transaction that names their digest.
+/// The contents of a secret or config. A blob is uploaded before the transaction that refers to its digest.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Blob {
-    /// Of the bytes.
+    /// Digest of `bytes`.
     pub digest: Digest,
-    /// The bytes.
+    /// The raw contents.
     pub bytes: Vec<u8>,
 }
 
-/// The bytes never show.
+/// Omits the contents, which may be secret.
 impl std::fmt::Debug for Blob {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Blob")
@@ -45,38 +48,38 @@ impl std::fmt::Debug for Blob {
     }
 }
 
-/// A stack, ready to be asked for.
+/// A stack that is ready to deploy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Converted {
-    /// The one transaction.
+    /// The stack's objects, applied in one transaction.
     pub spec: StackSpec,
-    /// What it names, each content once.
+    /// The contents that `spec` refers to, deduplicated by digest.
     pub blobs: Vec<Blob>,
-    /// Networks it expects to find, by their full names.
+    /// Full names of the external networks, which must already exist.
     pub external_networks: Vec<String>,
-    /// Secrets it expects to find.
+    /// Names of the external secrets, which must already exist.
     pub external_secrets: Vec<String>,
-    /// Configs it expects to find.
+    /// Names of the external configs, which must already exist.
     pub external_configs: Vec<String>,
-    /// Volumes it expects to find on a node.
+    /// Names of the external volumes, which must already exist on a node.
     pub external_volumes: Vec<String>,
-    /// Shipped directories that may be meant for data.
+    /// Local directories that are mounted writable, and so may be intended for data.
     pub writable_directories: Vec<WritableDirectory>,
 }
 
-/// A directory of this machine that a service mounts without `:ro`.
+/// A local directory that a service mounts without `:ro`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WritableDirectory {
     /// The service's full name.
     pub service: String,
-    /// The path as written.
+    /// The source path as written in the Compose file.
     pub source: String,
     /// The path in the container.
     pub target: String,
 }
 
 impl WritableDirectory {
-    /// The error for an image that declares a volume at the target.
+    /// Returns the error message for an image that declares a volume at the target path.
     #[must_use]
     pub fn refusal(&self) -> String {
         let Self {
@@ -91,7 +94,7 @@ impl WritableDirectory {
     }
 }
 
-/// Turns a model into specs under a stack's name.
+/// Converts a model into the specs of the stack named `stack`.
 #[must_use]
 pub fn convert(model: &Model, stack: &str) -> Converted {
     let names = Names { model, stack };
@@ -126,7 +129,7 @@ pub fn convert(model: &Model, stack: &str) -> Converted {
     out
 }
 
-/// Networks at least one service is on, the default one included.
+/// Returns the networks that at least one service uses, including the implicit default network.
 fn used_networks(model: &Model) -> BTreeSet<&str> {
     let mut used = BTreeSet::new();
     for service in model
@@ -142,7 +145,7 @@ fn used_networks(model: &Model) -> BTreeSet<&str> {
     used
 }
 
-/// Networks every Engine has.
+/// Recognises the Engine's predefined networks `host` and `none`.
 fn predefined(name: &str) -> Option<NetworkTarget> {
     match name {
         "host" => Some(NetworkTarget::Host),
@@ -157,7 +160,8 @@ struct Names<'a> {
 }
 
 impl Names<'_> {
-    /// `name:` as it is, an external one as it is called in the file, all others with the stack's name before them.
+    /// Returns an object's name in the cluster: its `name:` if set, its key if it is external, and
+    /// `STACK_KEY` otherwise.
     fn full(&self, key: &str, name: Option<&String>, owner: Owner) -> String {
         match (name, owner) {
             (Some(name), _) => name.clone(),
@@ -263,7 +267,8 @@ impl Names<'_> {
         }
     }
 
-    /// What others wait for to complete runs once where the file says nothing else, as it does under Compose.
+    /// Returns the default restart policy. As in Compose, a service is not restarted if another service waits
+    /// for it to complete.
     fn restart(&self, key: &str) -> RestartPolicy {
         let condition = if self.model.runs_once(key) {
             RestartCondition::None
@@ -276,7 +281,8 @@ impl Names<'_> {
         }
     }
 
-    /// What is not in the file, or not active, was optional and is not waited for.
+    /// Converts `depends_on`. Dependencies on undefined or inactive services are dropped; validation has
+    /// already reported them.
     fn dependencies(&self, service: &Service) -> Vec<Dependency> {
         let all = service.depends_on.iter();
         let there = all.filter(|(key, _)| self.model.services.contains_key(*key));
@@ -339,7 +345,7 @@ impl Names<'_> {
         }
     }
 
-    /// A mount the node makes; none for a file that is taken along.
+    /// Converts a mount. Returns `None` for a local file, which is shipped as a config or secret instead.
     fn mount(&self, mount: &super::model::Mount) -> Option<Mount> {
         let kind = match &mount.source {
             MountSource::Bind {
@@ -358,7 +364,7 @@ impl Names<'_> {
                 subpath: subpath.clone(),
             },
             MountSource::File(_) => return None,
-            // Hides what the image has there. The files are mounted into it.
+            // An empty tmpfs hides the image's files at the target. The shipped files are mounted into it.
             MountSource::Directory(_) => MountKind::Tmpfs {
                 size_bytes: 0,
                 mode: 0o755,
@@ -423,7 +429,8 @@ impl Names<'_> {
         external.collect()
     }
 
-    /// Full name, driver, options and labels, with those of the mount. An external volume is taken as it is found.
+    /// Returns a volume's full name, driver, driver options and labels, including the mount's labels. An
+    /// external volume has only a name.
     fn volume(
         &self,
         key: &str,

@@ -1,5 +1,7 @@
-//! Environment files. `.env` and `env_file:` follow Compose: quotes, comments, variables of earlier lines. The `raw`
-//! format follows `docker run --env-file`: everything after `=` is the value. Reads no file and no environment itself.
+//! Parsers for environment files. They perform no I/O.
+//!
+//! `.env` and `env_file:` use Compose syntax, with quotes, comments and references to variables from earlier
+//! lines. The `raw` format follows `docker run --env-file`, where everything after `=` is the value.
 
 use std::collections::HashMap;
 
@@ -7,24 +9,24 @@ use super::finding::{Finding, Findings};
 use super::interpolate::{Lookup, MAX_ALL_BYTES, Problem, expand};
 use super::source::{FileId, Place, Sources};
 
-/// What to do about a value that holds what looks like a variable.
+/// Error message for a value with a malformed variable reference.
 const OWN_DOLLAR: &str =
     "the value has a $ that begins no variable; put a value with a $ of its own in single quotes";
 
-/// One line: a name, and a value unless the line only names it.
+/// One entry of an environment file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Variable {
-    /// Its name.
+    /// The variable's name.
     pub name: String,
-    /// None: to be taken from the caller's environment.
+    /// The value, or `None` if the line has only a name and the value comes from the caller's environment.
     pub value: Option<String>,
-    /// The first variable in the value that is not set and has no default.
+    /// The first variable referenced in the value that is unset and has no default.
     pub unset: Option<String>,
-    /// Where the name stands.
+    /// Location of the name.
     pub place: Place,
 }
 
-/// Reads a file with Compose's rules; `lookup` goes before the file's own earlier lines.
+/// Parses a file in Compose syntax. Variables from `lookup` take precedence over those from earlier lines.
 pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut Findings) -> Vec<Variable> {
     let text = &sources.get(file).text;
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
@@ -56,7 +58,7 @@ pub fn parse(sources: &Sources, file: FileId, lookup: Lookup<'_>, findings: &mut
     out
 }
 
-/// Reads a file with the rules of `docker run`: no quotes, no comments behind a value, no variables.
+/// Parses a file in `docker run --env-file` syntax: no quoting, trailing comments or interpolation.
 pub fn parse_raw(sources: &Sources, file: FileId, findings: &mut Findings) -> Vec<Variable> {
     let text = &sources.get(file).text;
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
@@ -101,7 +103,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// Goes to the first sign of the next line that says something.
+    /// Skips whitespace and comment lines. Returns `false` at the end of the input.
     fn find_next_line(&mut self) -> bool {
         while let Some(c) = self.peek() {
             if c == '#' {
@@ -157,7 +159,7 @@ impl Reader {
         };
         let expanded = expand(&template, &earlier).map_err(|problem| match problem {
             Problem::Required { .. } => Finding::error("", problem.to_string()).at(place),
-            // Its words would show a part of the value.
+            // Use a fixed message, because the original one would reveal part of a possibly secret value.
             Problem::Malformed(_) => Finding::error("", OWN_DOLLAR).at(place),
         })?;
         for unset in &expanded.unset {
@@ -193,7 +195,7 @@ impl Reader {
         }
     }
 
-    /// A quoted value, which may go over several lines.
+    /// Parses a quoted value, which may span several lines.
     fn quoted(&mut self, quote: char) -> Result<String, Finding> {
         let opened = self.place(1);
         self.next();
@@ -212,16 +214,18 @@ impl Reader {
             Some(c) => {
                 let message = format!("unexpected {c:?} after the closing quote");
                 let here = self.place(1);
-                // Of a later line nothing is shown but the value.
+                // For a multi-line value, point at the opening quote. An excerpt of a later line would reveal
+                // the value.
                 let place = if here.line == opened.line { here } else { opened };
                 Err(Finding::error("", message).at(place))
             }
         }
     }
 
-    /// What a backslash and the next sign stand for: in double quotes those that Compose knows, else both as they are.
+    /// Decodes the escape sequence after a backslash. Sequences that Compose does not define are kept
+    /// verbatim.
     fn escape(&mut self, quote: char) -> String {
-        // In single quotes it stands before another one alone.
+        // In single quotes, only `\'` is an escape sequence.
         let Some(c) = self.peek().filter(|c| quote == '"' || *c == quote) else {
             return "\\".to_owned();
         };
@@ -242,12 +246,12 @@ impl Reader {
         known.to_owned()
     }
 
-    /// `\0101`, of which the zero is read already.
+    /// Decodes an octal escape such as `\0101`. The leading `\0` has already been consumed.
     fn octal(&mut self) -> String {
         let digits: String = self.chars[self.at..].iter().take(3).collect();
         let is_whole = digits.len() == 3 && digits.bytes().all(|b| b.is_ascii_digit());
         match u8::from_str_radix(&digits, 8) {
-            // No variable can hold a zero.
+            // An environment variable cannot contain a NUL byte.
             Ok(code) if is_whole && code > 0 => {
                 self.at += digits.len();
                 self.column += digits.len();
@@ -300,7 +304,7 @@ impl Reader {
     }
 }
 
-/// A value as written: with variables to put in, or as it is.
+/// An unquoted or double-quoted value, which is interpolated, or a literal one.
 enum Template {
     Variables(String),
     Literal(String),

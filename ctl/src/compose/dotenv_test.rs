@@ -1,4 +1,4 @@
-//! Environment files, line by line.
+//! Tests of the environment file parsers.
 
 use proptest::prelude::*;
 

@@ -1,12 +1,12 @@
-//! A tree back to YAML that reads as the same tree: one style, quotes wherever a reader could think of something else,
-//! and `$` doubled so that no variable is looked for again.
+//! Serialises a tree to block-style YAML that loads back as the same tree. Ambiguous scalars are quoted, and
+//! `$` is escaped as `$$` so that values are not interpolated twice.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::tree::{Map, Node, Scalar, Style, Value};
 
-/// The YAML text of a tree.
+/// Serialises a tree to YAML.
 #[must_use]
 pub fn yaml(tree: &Node) -> String {
     let mut out = String::new();
@@ -21,7 +21,8 @@ pub fn yaml(tree: &Node) -> String {
     out
 }
 
-/// A file that only says which image each service has; merged over the others, it keeps them there.
+/// Returns a Compose override file that sets only the image of each service. Merging it over the original
+/// files pins those images.
 #[must_use]
 pub fn images(images: &BTreeMap<String, String>) -> String {
     let mut out = String::from("services:\n");
@@ -32,7 +33,7 @@ pub fn images(images: &BTreeMap<String, String>) -> String {
     out
 }
 
-/// The YAML text of a tree in which services have these images.
+/// Serialises a tree to YAML, replacing the `image:` of each service in `images`.
 #[must_use]
 pub fn with_images(mut tree: Node, images: &BTreeMap<String, String>) -> String {
     let Value::Map(map) = &mut tree.value else {
@@ -62,7 +63,7 @@ fn list_lines(items: &[Node], indent: usize, out: &mut String) {
     for item in items {
         write!(out, "{:indent$}-", "").expect("a string takes any text");
         match &item.value {
-            // The first key of a mapping stands beside the dash.
+            // The first key of a mapping goes on the same line as the dash.
             Value::Map(map) if !map.entries.is_empty() => {
                 let mut lines = String::new();
                 map_lines(map, indent + 2, &mut lines);
@@ -74,7 +75,8 @@ fn list_lines(items: &[Node], indent: usize, out: &mut String) {
     }
 }
 
-/// A value after its key or dash: beside it when it is short, below it when it has parts.
+/// Writes the value after a key or dash. Scalars and empty collections stay on the same line, and other
+/// collections are indented below it.
 fn below(node: &Node, indent: usize, out: &mut String) {
     match &node.value {
         Value::Map(map) if !map.entries.is_empty() => {
@@ -106,7 +108,8 @@ fn scalar_text(scalar: &Scalar) -> String {
         return "null".to_owned();
     }
     let text = scalar.text.replace('$', "$$");
-    // What was plain before and has no line break is plain again; between braces that may be what begins a block here.
+    // Keep single-line plain scalars unquoted. A leading `|` or `>` is allowed in flow style, but would start
+    // a block scalar here.
     if scalar.style == Style::Plain && !text.contains('\n') && !text.starts_with(['|', '>']) {
         text
     } else {
@@ -114,7 +117,7 @@ fn scalar_text(scalar: &Scalar) -> String {
     }
 }
 
-/// Plain when it can only be read as this text, else in double quotes.
+/// Returns `text` unquoted if YAML can only parse it as that string, and double-quoted otherwise.
 fn quoted_if_needed(text: &str) -> String {
     let simple = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '/' | '.' | '-' | '+' | '@' | '=');
     let starts = text.starts_with(|c: char| c.is_ascii_alphabetic() || matches!(c, '/' | '_'));
@@ -161,7 +164,7 @@ mod tests {
         tree
     }
 
-    /// Shape and text alone: quotes and places may differ.
+    /// Formats a tree's structure and text for comparison, ignoring quoting and source locations.
     fn bare(node: &Node) -> String {
         match &node.value {
             Value::Scalar(scalar) if scalar.is_null() => "~".to_owned(),

@@ -1,5 +1,8 @@
-//! `extends:`: a service takes in another one, of its own file or of another, as if its own keys were a later file. What
-//! is taken from another file keeps its places there, and its paths begin at that file's folder.
+//! Expands `extends:`. A service is merged over its base service by the same rules as a later file over an
+//! earlier one.
+//!
+//! The base may be in another file. Its values then keep their source locations in that file, and its
+//! relative paths are resolved against that file's directory.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -13,21 +16,23 @@ use super::source::FileId;
 use super::tree::{Entry, Map, Node, Value};
 use super::{check, include, merge};
 
-/// Most services that extend one another in a row.
+/// Maximum length of an `extends:` chain.
 pub const MAX_CHAIN: usize = 32;
 
-/// A service: the number of its file, and its name.
+/// Identifies a service by file index and name. Index 0 is the file being expanded.
 type Id = (usize, String);
 
-/// A file whose services may be extended.
+/// A file that provides base services.
 struct Book {
-    /// By name.
+    /// Service definitions by name.
     services: HashMap<String, Entry>,
     path: PathBuf,
-    /// None for the file at hand, whose variables are put in already.
+    /// The id and directory of a referenced file. `None` for the file being expanded, which is already
+    /// interpolated.
     other: Option<(FileId, PathBuf)>,
 }
 
+/// Resolves `extends:` chains, and caches parsed files and expanded services.
 struct Books<'r, 'a> {
     run: &'r mut Run<'a>,
     project: &'r Project,
@@ -35,7 +40,7 @@ struct Books<'r, 'a> {
     done: HashMap<Id, Node>,
 }
 
-/// Replaces every `extends:` of a file by what it stands for.
+/// Expands every `extends:` in a file's tree.
 pub(super) fn write_out(run: &mut Run<'_>, project: &Project, tree: &mut Node) {
     let extending = |entry: &&Entry| {
         entry
@@ -89,7 +94,8 @@ fn by_name(tree: &Node) -> HashMap<String, Entry> {
 }
 
 impl Books<'_, '_> {
-    /// A service with everything it extends.
+    /// Returns a service merged with its chain of base services. `chain` holds the services being expanded,
+    /// for cycle detection.
     fn service(&mut self, id: Id, chain: &mut Vec<Id>) -> Option<Node> {
         if self.run.is_full() {
             return None;
@@ -116,14 +122,15 @@ impl Books<'_, '_> {
         Some(body)
     }
 
-    /// What a service says itself, in its long shape.
+    /// Returns a service's own definition, interpolated and normalised.
     fn body(&mut self, (book, name): &Id) -> Option<Node> {
         let book = &self.books[*book];
         let entry = book.services.get(name)?;
         let Some((file, folder)) = &book.other else {
             return Some(entry.value.clone());
         };
-        // Only this service: another one of its file may need variables that nobody here knows.
+        // Interpolate only this service. Other services in its file may require variables that this project
+        // does not set.
         let place = entry.place;
         let services = Entry {
             key: "services".to_owned(),
@@ -137,7 +144,7 @@ impl Books<'_, '_> {
         body.cloned()
     }
 
-    /// What the service extends, with everything that extends in turn.
+    /// Returns the fully expanded base of a service, or reports why it cannot be resolved.
     fn base(&mut self, id: &Id, extends: &Entry, chain: &mut Vec<Id>) -> Option<Node> {
         let path = Path::Root.key("services");
         let path = path.key(&id.1);
@@ -162,7 +169,7 @@ impl Books<'_, '_> {
             Err(message) => {
                 let finding = Finding::error(path.to_string(), message);
                 self.run.findings.push(finding.at(extends.value.place));
-                // What these services lack now is no mistake of theirs.
+                // Suppress follow-up errors about keys that the services in the chain would have inherited.
                 for (book, name) in chain.iter().chain([id]) {
                     if let Some(entry) = self.books[*book].services.get(name) {
                         self.run.findings.pass_over(entry.place);
@@ -173,7 +180,7 @@ impl Books<'_, '_> {
         }
     }
 
-    /// Which service `extends:` means.
+    /// Resolves the value of `extends:` to a service, loading its file if necessary.
     fn named(&mut self, id: &Id, extends: &Node) -> Result<Id, String> {
         let expected = "expected the name of a service, or service: and file:";
         let map = extends.as_map().ok_or(expected)?;
@@ -191,7 +198,7 @@ impl Books<'_, '_> {
         if known.contains_key(service) {
             return Ok((book, service.to_owned()));
         }
-        // Guessing what was meant costs more than saying that it is wrong.
+        // Once the error limit is reached, skip the expensive search for a suggestion.
         let names = known.keys().filter(|_| !self.run.findings.is_full());
         let near = shoal_proto::nearest::nearest(service, names.map(String::as_str));
         let near = near.map_or_else(String::new, |near| format!("; did you mean {near}?"));
@@ -199,7 +206,7 @@ impl Books<'_, '_> {
         Err(format!("there is no service {service} in {place}{near}"))
     }
 
-    /// The number of the file that a file names.
+    /// Loads `file`, relative to the file with index `from`, unless it is cached. Returns its index.
     fn open(&mut self, from: usize, file: &str) -> Result<usize, String> {
         include::local(file)?;
         let folder = match &self.books[from].other {

@@ -1,5 +1,5 @@
-//! Chains of `extends:` that nobody would write on purpose, and files that are read once. What is taken over, and what is
-//! said of mistakes, is in the cases of `tests/compose`.
+//! Tests of the limits and file caching of `extends:`. Merge results and error messages are covered by the
+//! cases in `tests/compose`.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -15,7 +15,7 @@ fn load_text(text: &str) -> Result<Loaded, Box<Report>> {
     })
 }
 
-/// `s0` extends `s1`, which extends `s2`, …; each adds a variable.
+/// Returns a file in which `s0` extends `s1`, `s1` extends `s2`, and so on. Each service adds one variable.
 fn chain(length: usize) -> String {
     let mut text = String::from("services:\n");
     for at in 0..length {
@@ -56,7 +56,7 @@ fn what_is_written_out_has_a_bound() {
             .iter()
             .any(|finding| finding.message.contains("values in all files together"))
     );
-    // Generous for an unoptimised build on a busy machine.
+    // The limit allows for a debug build on a busy machine.
     assert!(started.elapsed() < Duration::from_secs(20));
 }
 

@@ -1,23 +1,24 @@
-//! What is wrong or worth knowing about a set of files. Findings are collected, never thrown: one run shows them all.
+//! Errors and warnings about Compose files. Loading collects them and continues, so that one run reports
+//! every problem.
 
 use std::collections::HashSet;
 
 use super::source::Place;
 
-/// More findings of one level than this are counted and not kept.
+/// Maximum number of findings kept per severity. Further ones are only counted.
 pub const MAX_FINDINGS: usize = 500;
 
-/// How much a finding matters.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Level {
-    /// It can be deployed; what happens may differ from what was meant.
+    /// The stack can be deployed, but may not behave as intended.
     Warning,
-    /// It cannot be deployed.
+    /// The stack cannot be deployed.
     Error,
 }
 
 impl Level {
-    /// The word machines read: `warning` or `error`.
+    /// Returns `warning` or `error`, for machine-readable output.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -27,28 +28,28 @@ impl Level {
     }
 }
 
-/// One thing to tell the user.
+/// An error or warning about a Compose file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// Error or warning.
+    /// The severity.
     pub level: Level,
-    /// Path of the key, such as `services.web.ports[0]`; empty for the file as a whole.
+    /// Key path, such as `services.web.ports[0]`. Empty if the finding concerns the whole file.
     pub key: String,
-    /// What is the matter, and what would be right.
+    /// A description of the problem and how to fix it.
     pub message: String,
-    /// Where, when it is about a place in a file.
+    /// The primary source location, if any.
     pub place: Option<Place>,
-    /// Other places that belong to it, each with what is there.
+    /// Secondary source locations, each with a label.
     pub related: Vec<(Place, String)>,
 }
 
 impl Finding {
-    /// An error at a key.
+    /// Creates an error about the key path `key`.
     pub fn error(key: impl Into<String>, message: impl Into<String>) -> Self {
         Self::new(Level::Error, key.into(), message.into())
     }
 
-    /// A warning at a key.
+    /// Creates a warning about the key path `key`.
     pub fn warning(key: impl Into<String>, message: impl Into<String>) -> Self {
         Self::new(Level::Warning, key.into(), message.into())
     }
@@ -63,14 +64,14 @@ impl Finding {
         }
     }
 
-    /// Adds where it is.
+    /// Sets the primary source location.
     #[must_use]
     pub fn at(mut self, place: Place) -> Self {
         self.place = Some(place);
         self
     }
 
-    /// Adds a second place.
+    /// Adds a labelled secondary source location.
     #[must_use]
     pub fn and(mut self, place: Place, what: impl Into<String>) -> Self {
         self.related.push((place, what.into()));
@@ -78,37 +79,38 @@ impl Finding {
     }
 }
 
-/// All findings of one run.
+/// The findings collected while loading a project.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Findings {
     list: Vec<Finding>,
     seen: HashSet<(Option<Place>, String)>,
     dropped: usize,
     errors: usize,
-    /// Values that could not be made out; what follows from that is not said again.
+    /// Locations of invalid values. Later findings at these locations are suppressed as follow-up errors.
     broken: HashSet<Place>,
 }
 
 impl Findings {
-    /// Takes in that a value could not be made out, and keeps later findings about it out.
+    /// Adds a finding about an invalid value, and suppresses later findings at the same location.
     pub fn push_broken(&mut self, finding: Finding) {
         let place = finding.place;
         self.push(finding);
         self.broken.extend(place);
     }
 
-    /// Keeps later findings about a value out, since what is wrong with it was said elsewhere.
+    /// Suppresses later findings at `place`, because their cause has been reported elsewhere.
     pub fn pass_over(&mut self, place: Place) {
         self.broken.insert(place);
     }
 
-    /// Whether further errors are only counted.
+    /// Returns whether the error limit is reached, so that further errors are only counted.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.errors >= MAX_FINDINGS
     }
 
-    /// Takes one in. The same message at the same place (an anchor used many times) counts once.
+    /// Adds a finding. Duplicates with the same message and location are ignored; they arise when a YAML
+    /// anchor is used many times.
     pub fn push(&mut self, finding: Finding) {
         if finding.place.is_some_and(|place| self.broken.contains(&place)) {
             return;
@@ -124,7 +126,7 @@ impl Findings {
         self.list.push(finding);
     }
 
-    /// Makes errors of all warnings.
+    /// Promotes all warnings to errors.
     pub fn refuse_warnings(&mut self) {
         for finding in &mut self.list {
             finding.level = Level::Error;
@@ -132,13 +134,13 @@ impl Findings {
         self.errors = self.list.len();
     }
 
-    /// Whether nothing stands in the way of deploying.
+    /// Returns whether there are no errors.
     #[must_use]
     pub fn can_deploy(&self) -> bool {
         self.errors == 0
     }
 
-    /// The findings in the order of files, lines and columns; those without a place first.
+    /// Returns the findings sorted by file, line and column. Those without a location come first.
     #[must_use]
     pub fn sorted(&self) -> Vec<&Finding> {
         let mut list: Vec<&Finding> = self.list.iter().collect();
@@ -146,7 +148,7 @@ impl Findings {
         list
     }
 
-    /// How many there are of a level.
+    /// Returns the number of stored findings of a severity.
     #[must_use]
     pub fn count(&self, level: Level) -> usize {
         match level {
@@ -155,7 +157,7 @@ impl Findings {
         }
     }
 
-    /// How many were beyond [`MAX_FINDINGS`].
+    /// Returns the number of findings discarded because of [`MAX_FINDINGS`].
     #[must_use]
     pub fn dropped(&self) -> usize {
         self.dropped

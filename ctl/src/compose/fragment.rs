@@ -1,18 +1,18 @@
-//! Merge keys: `<<: *base` and `<<: [*a, *b]`. Shallow, as YAML has it: a key written in the mapping itself wins, then
-//! the first of the list.
+//! YAML merge keys: `<<: *base` and `<<: [*a, *b]`. The merge is shallow. The mapping's own keys take
+//! precedence, followed by the listed mappings in order.
 
 use std::collections::HashSet;
 
 use super::finding::Finding;
 use super::tree::{Map, Node, Value};
 
-/// The key that takes in another mapping.
+/// The YAML merge key.
 pub const MERGE_KEY: &str = "<<";
 
-/// The mappings a merge key names, in their order.
+/// Returns the mappings that a merge key refers to, in order.
 ///
 /// # Errors
-/// The value is neither a mapping nor a list of mappings.
+/// Fails if the value is neither a mapping nor a list of mappings.
 pub fn merge_values(node: Node) -> Result<Vec<Node>, Finding> {
     let place = node.place;
     let wrong = || Err(Finding::error("", "<<: takes a mapping, or a list of mappings").at(place));
@@ -23,7 +23,7 @@ pub fn merge_values(node: Node) -> Result<Vec<Node>, Finding> {
     }
 }
 
-/// The mapping with the keys it does not have itself taken from `merged`.
+/// Adds the entries of `merged` to `map`, skipping keys that are already present.
 #[must_use]
 pub fn with_merge_keys(mut map: Map, merged: Vec<Node>) -> Map {
     if merged.is_empty() {

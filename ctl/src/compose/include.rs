@@ -1,5 +1,7 @@
-//! `include:`: other Compose files, each a project of its own with its folder and its variables, whose services and objects
-//! are taken in. Nothing of them is merged: a name that both sides define differently is an error.
+//! Expands `include:`. Each item is loaded as a separate project with its own directory and variables, and
+//! its services and other objects are copied into the including file.
+//!
+//! Definitions are not merged. A name that both files define differently is an error.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -15,17 +17,17 @@ use super::run::{Outside, Run, Variables};
 use super::source::Place;
 use super::tree::{Map, Node, Value};
 
-/// Deepest nesting of files that include files.
+/// Maximum nesting depth of included files.
 pub const MAX_DEPTH: usize = 16;
 
-/// One item of the list.
+/// One item of the `include:` list.
 struct Item {
     paths: Vec<String>,
     folder: Option<String>,
     env_files: Vec<String>,
 }
 
-/// Replaces the `include:` of a file by what the files hold.
+/// Replaces a file's `include:` with the definitions from the included files.
 pub(super) fn take_in(run: &mut Run<'_>, project: &Project, tree: &mut Node) {
     let Value::Map(map) = &mut tree.value else { return };
     let Some(include) = map.take("include").filter(|include| !include.value.is_null()) else {
@@ -43,7 +45,7 @@ pub(super) fn take_in(run: &mut Run<'_>, project: &Project, tree: &mut Node) {
         let path = path.item(index);
         match item(node).and_then(|item| read(run, project, &item)) {
             Ok(Some(included)) => import(run, map, included, node),
-            // What is wrong with the file was said at its own place.
+            // The errors in the included file have already been reported.
             Ok(None) => {}
             Err(message) => run
                 .findings
@@ -87,7 +89,7 @@ fn item(node: &Node) -> Result<Item, String> {
     })
 }
 
-/// The files of an item as one tree, its paths beginning at the folder of the file that includes them.
+/// Loads an item's files as one tree, and rebases its relative paths onto the including project's directory.
 fn read(run: &mut Run<'_>, project: &Project, item: &Item) -> Result<Option<Node>, String> {
     if project.open.len() > MAX_DEPTH {
         return Err(format!("files include files more than {MAX_DEPTH} deep"));
@@ -115,7 +117,7 @@ fn read(run: &mut Run<'_>, project: &Project, item: &Item) -> Result<Option<Node
             .collect(),
         named => named.iter().map(|path| project.folder.join(path)).collect(),
     };
-    // What the including file knows goes before what stands beside the included one.
+    // The including project's variables take precedence over the included project's environment files.
     let variables = project::variables(run, &project.variables, &env_files);
     let inner = Project {
         variables: Rc::new(variables),
@@ -131,7 +133,8 @@ fn read(run: &mut Run<'_>, project: &Project, item: &Item) -> Result<Option<Node
     }))
 }
 
-/// Gives `environment: [NAME]` its value: outside the included project nobody may know it.
+/// Resolves `environment: [NAME]` entries early, because the included project's variables are not visible
+/// outside it.
 fn pass_on(tree: &mut Node, variables: &Variables) {
     for service in each(tree, "services") {
         let Some(Value::Map(environment)) = get(service, "environment").map(|node| &mut node.value) else {
@@ -149,7 +152,8 @@ fn pass_on(tree: &mut Node, variables: &Variables) {
     }
 }
 
-/// Whether a file may be included: it is there, not being read already, and within the project's folder.
+/// Checks that a file may be included: it exists, does not form a cycle, and is inside the project directory
+/// unless `--include-outside` is set.
 fn allowed(run: &mut Run<'_>, project: &Project, path: &std::path::Path, shown: &str) -> Result<(), String> {
     run.one_more_file()?;
     let real = path
@@ -171,10 +175,10 @@ fn allowed(run: &mut Run<'_>, project: &Project, path: &std::path::Path, shown: 
     ))
 }
 
-/// Whether a path is one of this machine.
+/// Checks that a path is local.
 ///
 /// # Errors
-/// It is the address of something that would have to be fetched.
+/// Fails for URLs and for Git and OCI references, which are never fetched.
 pub(super) fn local(path: &str) -> Result<(), String> {
     let remote = path.contains("://") || path.starts_with("git@") || path.starts_with("oci:");
     if remote {
@@ -185,7 +189,7 @@ pub(super) fn local(path: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Takes in what the included files define.
+/// Copies the included definitions into `map`, and reports conflicts.
 fn import(run: &mut Run<'_>, map: &mut Map, included: Node, item: &Node) {
     let Value::Map(included) = included.value else {
         return;
@@ -197,7 +201,7 @@ fn import(run: &mut Run<'_>, map: &mut Map, included: Node, item: &Node) {
             let finding = Finding::warning(section.key.as_str(), message).at(section.place);
             run.findings.push(finding.and(item.place, "included here"));
         }
-        // The name, the version and notes are those of the file itself.
+        // `name`, `version` and extension keys apply only to the file that contains them.
         if matches!(section.key.as_str(), "name" | "version") || section.key.starts_with("x-") {
             continue;
         }
@@ -209,7 +213,7 @@ fn import(run: &mut Run<'_>, map: &mut Map, included: Node, item: &Node) {
             *own = section.value;
             continue;
         }
-        // What is no mapping, or no section at all, is told when every key is looked at.
+        // Later validation reports sections that are unknown or are not mappings.
         let (Value::Map(own), Value::Map(theirs)) = (&mut own.value, section.value.value) else {
             continue;
         };
@@ -225,7 +229,7 @@ fn import(run: &mut Run<'_>, map: &mut Map, included: Node, item: &Node) {
     }
 }
 
-/// What both define differently: the name and both places.
+/// A name that both files define differently, with the location of each definition.
 type Conflict = (String, Place, Place);
 
 fn join(own: &mut Map, theirs: Map) -> Vec<Conflict> {

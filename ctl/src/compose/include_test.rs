@@ -1,5 +1,5 @@
-//! Included files in numbers and depths that nobody would write on purpose, and secrets from an included file's own
-//! variables. What is taken in, and what is said of mistakes, is in the cases of `tests/compose`.
+//! Tests of the limits of `include:`, and of the variables and paths of included projects. Results and error
+//! messages are covered by the cases in `tests/compose`.
 
 use std::fs;
 use std::path::Path;

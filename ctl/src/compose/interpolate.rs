@@ -1,5 +1,8 @@
-//! `$NAME`, `${NAME}` and the operators of the Compose Specification, nested, put into the scalars of a tree. Never into
-//! the text of a file, so a value cannot become YAML, and never into keys.
+//! Variable interpolation as defined by the Compose Specification: `$NAME`, `${NAME}` and the operators `:-`,
+//! `-`, `:?`, `?`, `:+` and `+`, which may be nested.
+//!
+//! Interpolation applies to the scalar values of the parsed tree and not to the file's text, so a variable
+//! cannot inject YAML. Keys are not interpolated.
 
 use std::fmt;
 
@@ -7,47 +10,47 @@ use super::finding::{Finding, Findings};
 use super::path::Path;
 use super::tree::{Node, Style, Value};
 
-/// Deepest nesting of `${A:-${B:-…}}`.
+/// Maximum nesting depth of `${A:-${B:-…}}`.
 pub const MAX_NESTING: usize = 32;
-/// Longest text after the variables are put in, in bytes.
+/// Maximum size of one interpolated value.
 pub const MAX_TEXT_BYTES: usize = 1024 * 1024;
 
-/// Longest text of all values of one file together, after the variables are put in, in bytes.
+/// Maximum total size of the interpolated values in one file.
 pub const MAX_ALL_BYTES: usize = 8 * 1024 * 1024;
 
-/// Where values come from.
+/// A function that returns a variable's value, or `None` if it is unset.
 pub type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// What happens where a variable without a default is not set.
+/// The policy for a variable that is unset and has no default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Unset {
-    /// It counts as empty, and the user is told.
+    /// Substitute an empty string and emit a warning.
     #[default]
     Warn,
-    /// It is an error.
+    /// Emit an error.
     Refuse,
 }
 
-/// A template with its variables put in.
+/// The result of interpolating one string.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Expanded {
-    /// The text.
+    /// The interpolated text.
     pub text: String,
-    /// Variables that are not set and have no default, in order, each once.
+    /// The variables that were unset and had no default, in order of first use.
     pub unset: Vec<String>,
 }
 
-/// Why a template has no value.
+/// An interpolation error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Problem {
-    /// `${NAME:?why}`, and it is not there.
+    /// The variable in `${NAME:?message}` or `${NAME?message}` has no value.
     Required {
-        /// The variable.
+        /// The variable's name.
         name: String,
-        /// The author's words, possibly empty.
+        /// The message after the operator; may be empty.
         why: String,
     },
-    /// It does not follow the grammar.
+    /// The template has invalid syntax or exceeds a limit.
     Malformed(String),
 }
 
@@ -63,10 +66,10 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Puts the variables into one text.
+/// Interpolates one string.
 ///
 /// # Errors
-/// A required variable is missing, or the template is malformed.
+/// Fails if a required variable is missing or the template is malformed.
 pub fn expand(template: &str, lookup: Lookup<'_>) -> Result<Expanded, Problem> {
     let mut expander = Expander {
         rest: template,
@@ -81,7 +84,7 @@ pub fn expand(template: &str, lookup: Lookup<'_>) -> Result<Expanded, Problem> {
     })
 }
 
-/// Puts the variables into every scalar of a tree.
+/// Interpolates every scalar value in a tree.
 pub fn interpolate(tree: &mut Node, lookup: Lookup<'_>, unset: Unset, findings: &mut Findings) {
     walk(
         tree,
@@ -99,7 +102,7 @@ struct Context<'a> {
     lookup: Lookup<'a>,
     unset: Unset,
     findings: &'a mut Findings,
-    /// Length of what was put in so far.
+    /// Total size of the values interpolated so far.
     bytes: usize,
 }
 
@@ -163,7 +166,7 @@ fn scalar(node: &mut Node, path: Path<'_>, context: &mut Context<'_>) {
     }
 }
 
-/// Which operator stands between name and word.
+/// The operator in `${NAME<operator>word}`.
 #[derive(Clone, Copy)]
 enum Operator {
     Default,
@@ -175,12 +178,13 @@ struct Expander<'t, 'l> {
     rest: &'t str,
     lookup: Lookup<'l>,
     unset: Vec<String>,
-    /// Above zero inside a branch that is not taken: its variables are neither asked for nor missed.
+    /// Nesting depth of branches that are not taken. While it is positive, variables are neither looked up
+    /// nor reported as unset.
     quiet: usize,
 }
 
 impl Expander<'_, '_> {
-    /// Text up to the end, or up to the brace that closes the enclosing `${`.
+    /// Expands the input up to its end, or up to the brace that closes the enclosing `${`.
     fn text(&mut self, depth: usize) -> Result<String, Problem> {
         if depth > MAX_NESTING {
             return Err(Problem::Malformed(format!(
@@ -241,7 +245,7 @@ impl Expander<'_, '_> {
         Ok(())
     }
 
-    /// What follows `${`, its closing brace included.
+    /// Expands the expression after `${`, and consumes its closing brace.
     fn braced(&mut self, depth: usize) -> Result<String, Problem> {
         let Some(name) = self.name() else {
             let shown: String = self.rest.chars().take(8).collect();

@@ -1,4 +1,4 @@
-//! The grammar of variables, form by form.
+//! Tests of the interpolation syntax.
 
 use proptest::prelude::*;
 

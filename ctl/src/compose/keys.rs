@@ -1,5 +1,7 @@
-//! The one table of Compose keys: each is honoured, warned about or refused. What is not in it is an unknown key, so that
-//! nothing can be ignored by being forgotten. The guide's table is made from this one.
+//! The table of all known Compose keys and their level of support.
+//!
+//! A key that is missing from the table is reported as unknown, so no key can be ignored by accident. The key
+//! reference in the operator's guide is generated from this table.
 
 mod block_io;
 mod build;
@@ -8,18 +10,19 @@ mod network;
 
 pub use guide::markdown;
 
-/// What happens to a key.
+/// The level of support for a Compose key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// It does what the Specification says.
+    /// Implemented as the Compose Specification defines it.
     Honoured,
-    /// Accepted without a word: by the Specification it has no effect on what runs, for the reason given.
+    /// Accepted silently, because the key does not affect running containers. Holds the reason.
     NoEffect(&'static str),
-    /// Accepted, and the user is told what happens instead.
+    /// Accepted with this warning, which describes the actual behaviour.
     Warned(&'static str),
-    /// Not deployed, with the reason and what to write instead.
+    /// Rejected with this error, which gives the reason and an alternative.
     Refused(&'static str),
-    /// Depends on its value; the reader of that key decides and says so.
+    /// Support depends on the value, so the code that reads the key reports any problem. Holds the
+    /// description for the guide.
     ByValue(&'static str),
 }
 
@@ -43,8 +46,10 @@ const OLD_NAME: &str = "is the old spelling; write name: beside external: true";
 const MOUNTS: &str = "volumes and absolute paths of the nodes are honoured; a file or directory of this machine is shipped \
                       read-only, as configs";
 
-/// Every key, with `*` for a name of the user's and `[]` for an item of a list. A key without children here takes any
-/// value that its reader accepts.
+/// Returns every key pattern with its level of support. In a pattern, `*` matches a user-defined name and
+/// `[]` matches a list item.
+///
+/// If a key has no children in the table, its contents are validated only by the code that reads it.
 pub fn all() -> impl Iterator<Item = (&'static str, Verdict)> {
     let below = |key: &str| match key {
         "services.*.blkio_config" => block_io::KEYS,
@@ -57,7 +62,7 @@ pub fn all() -> impl Iterator<Item = (&'static str, Verdict)> {
         .copied()
 }
 
-/// All of them but those that have a file of their own.
+/// All keys except those listed in the submodules.
 const KEYS: &[(&str, Verdict)] = &[
     (
         "version",

@@ -1,23 +1,25 @@
-//! Docker's YAML parser ignores indentation inside brackets and quotes that span lines. YAML 1.2 requires it, so a file that
-//! does not parse is tried again with those lines indented.
+//! Compatibility with Docker's YAML parser, which ignores indentation inside multi-line brackets and quotes.
+//! YAML 1.2 requires that indentation, so a file that fails to parse is retried with those lines indented.
 
 use std::collections::BTreeMap;
 
 use super::source::MAX_FILE_BYTES;
 
-/// A text with more indentation.
+/// A copy of a file's text with indentation added.
 #[derive(Debug, Default)]
 pub(super) struct Indented {
     pub(super) text: String,
-    /// The spaces that were added, by line number.
+    /// The number of spaces added, by line number.
     pub(super) added: BTreeMap<usize, usize>,
 }
 
-/// Indents the lines inside brackets and quotes. `None` if there are none, or if the text grows too large.
+/// Indents the continuation lines inside brackets and quotes. Returns `None` if there are no such lines or
+/// the text grows too large.
 pub(super) fn indent(text: &str) -> Option<Indented> {
     let mut out = Indented::default();
     let mut open = Open::default();
-    // The indentation of the collection that holds the last value. Deeper lines continue a plain or block scalar.
+    // `parent` is the indentation of the collection that contains the last value. While `in_scalar` is set,
+    // deeper lines continue a plain or block scalar.
     let (mut parent, mut in_scalar) = (0, false);
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let content = line.trim_start_matches(' ');
@@ -43,7 +45,7 @@ pub(super) fn indent(text: &str) -> Option<Indented> {
     (!out.added.is_empty()).then_some(out)
 }
 
-/// The column of a line's key or last dash, and the value after it, without anchors and tags.
+/// Returns the column of a line's key or last dash, and the value that follows it, without anchors and tags.
 fn value_of(line: &str) -> (Option<usize>, &str) {
     let (mut column, mut rest) = (None, line.trim_start());
     let column_of = |rest: &str| Some(line.len() - rest.len());
@@ -74,12 +76,12 @@ fn after_key(text: &str) -> Option<&str> {
     }
 }
 
-/// The brackets and the quote that are open.
+/// Scanner state that tracks unclosed brackets and quotes across lines.
 #[derive(Debug, Default)]
 struct Open {
     brackets: usize,
     quote: Option<char>,
-    /// Inside a plain scalar, a quote is an ordinary character.
+    /// Whether the scanner is inside a plain scalar, where a quote is an ordinary character.
     in_plain: bool,
 }
 

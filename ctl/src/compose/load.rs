@@ -1,5 +1,9 @@
-//! The whole way from files to a checked model. Reads the files it is told to, their `.env`, and what they name; the
-//! environment comes as a value.
+//! Loads Compose files into a validated model. This is the entry point of the pipeline that the parent module
+//! describes.
+//!
+//! Loading locates the Compose files and the `.env` file, determines the stack name, merges the files into
+//! one tree, and then reads and validates the services in the active profiles. It also reads the files that
+//! they reference. The caller passes the process environment in `Options`.
 
 use std::collections::BTreeMap;
 use std::path::{Path as FilePath, PathBuf};
@@ -17,77 +21,81 @@ use super::tree::{Entry, Node, Value};
 use super::unset::{self, UnsetUse};
 use super::{check, convert, read, usual};
 
-/// The variable that holds the stack's name: obeyed where the caller sets it, and there for every file.
+/// The variable that holds the stack name. The caller may set it, and it is always defined during
+/// interpolation.
 const STACK_NAME: &str = "COMPOSE_PROJECT_NAME";
 
-/// A file to read.
+/// The source of a Compose file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// At a path.
+    /// A path on the local file system.
     File(PathBuf),
-    /// Already read, with the name to show; `-c -` comes this way.
+    /// A display name and the file's contents, as used for standard input (`-c -`).
     Text(String, String),
 }
 
-/// What to load and how.
+/// Options for loading a Compose project.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// First to last; later ones are merged over earlier ones. Without any, those that are meant in this folder.
+    /// The Compose files; later ones override earlier ones. If empty, the default files for the current
+    /// directory are used.
     pub files: Vec<Input>,
-    /// Relative paths begin here; none means the first file's folder.
+    /// The base directory for relative paths. Defaults to the directory of the first file.
     pub project_dir: Option<PathBuf>,
-    /// The caller's environment. It goes before `.env`.
+    /// The caller's environment. It takes precedence over `.env`.
     pub env: BTreeMap<String, String>,
-    /// Instead of `.env` in the project's folder.
+    /// Environment files to read instead of the project directory's `.env`.
     pub env_files: Vec<PathBuf>,
-    /// Goes before `COMPOSE_PROJECT_NAME`, `name:` and the folder's name.
+    /// The stack name. It takes precedence over `COMPOSE_PROJECT_NAME`, `name:` and the directory name, in
+    /// that order.
     pub stack_name: Option<String>,
-    /// Beside those of `COMPOSE_PROFILES`.
+    /// Profiles to activate in addition to those in `COMPOSE_PROFILES`.
     pub profiles: Vec<String>,
-    /// What to do about variables that are not set.
+    /// The policy for unset variables.
     pub unset: Unset,
-    /// Whether files outside the project's folder may be included.
+    /// Whether `include:` may refer to files outside the project directory.
     pub outside: Outside,
-    /// Whether services with `build:` have their images made.
+    /// Whether the images of services with `build:` will be built.
     pub images: Images,
 }
 
-/// What a run has to say.
+/// The errors and warnings from loading, with the source text needed to display them.
 #[derive(Debug, Clone, Default)]
 pub struct Report {
-    /// The texts the findings point into.
+    /// The files that the findings refer to.
     pub sources: Sources,
-    /// All findings.
+    /// The errors and warnings.
     pub findings: Findings,
 }
 
-/// A set of files that can be deployed.
+/// A Compose project that loaded without errors.
 #[derive(Debug, Clone)]
 pub struct Loaded {
-    /// What they say.
+    /// The validated model.
     pub model: Model,
-    /// The stack's name.
+    /// The stack name.
     pub stack: String,
-    /// What it would be if nobody had given one: `name:` of the files, or their folder's.
+    /// The name that the stack would have without an override: `name:` from the files, or the directory name.
     pub own_name: String,
-    /// The merged tree.
+    /// The merged YAML tree, including inactive services.
     pub tree: Node,
-    /// Its relative paths begin here.
+    /// The base directory for the relative paths in `tree`.
     pub folder: PathBuf,
-    /// What makes the images of services, by their full names; empty unless that was asked for.
+    /// Image builds by full service name. Empty unless building is enabled.
     pub builds: BTreeMap<String, Build>,
-    /// Environment files that were read.
+    /// Paths of the project's environment files that were read.
     pub env_files: Vec<String>,
-    /// Where active services use variables that are not set.
+    /// References to unset variables in active services.
     pub unset: Vec<UnsetUse>,
-    /// The configs whose `content` uses a variable that is not set, each with that variable.
+    /// `(config, variable)` pairs for configs that reference an unset variable in `content:`.
     pub unset_in_configs: Vec<(String, String)>,
-    /// Warnings, with the texts.
+    /// The warnings.
     pub report: Report,
 }
 
 impl Loaded {
-    /// The merged tree as a file of the current folder: it has the stack's name, and its paths begin there.
+    /// Returns the merged tree as a standalone Compose file, with `name:` set to the stack name and paths
+    /// relative to the current directory.
     #[must_use]
     pub fn as_file(&self) -> Node {
         let mut tree = self.tree.clone();
@@ -109,7 +117,7 @@ impl Loaded {
     }
 }
 
-/// Compose requires a condition in the long form of a dependency.
+/// Adds the default `condition`, which Compose requires in the long syntax of `depends_on`.
 fn name_condition(dependency: &mut Node) {
     let place = dependency.place;
     if dependency.is_null() {
@@ -126,10 +134,10 @@ fn name_condition(dependency: &mut Node) {
     }
 }
 
-/// Loads files.
+/// Loads and validates a Compose project.
 ///
 /// # Errors
-/// The report, when it holds at least one error.
+/// Returns the report if it contains at least one error.
 pub fn load(options: &Options) -> Result<Loaded, Box<Report>> {
     let mut report = Report::default();
     match load_into(options, &mut report) {
@@ -138,7 +146,8 @@ pub fn load(options: &Options) -> Result<Loaded, Box<Report>> {
     }
 }
 
-/// Everything but the report, which the caller has.
+/// Runs the pipeline and collects findings in `report`. The result has an empty report, which the caller
+/// replaces.
 fn load_into(options: &Options, report: &mut Report) -> Option<Loaded> {
     let mut run = Run::new(&mut report.sources, &mut report.findings);
     (run.unset, run.outside) = (options.unset, options.outside);
@@ -198,7 +207,7 @@ fn load_into(options: &Options, report: &mut Report) -> Option<Loaded> {
     })
 }
 
-/// Those that were asked for, and those of the environment.
+/// Returns the active profiles, from the options and from `COMPOSE_PROFILES`.
 fn profiles(options: &Options, variables: &Variables) -> Vec<String> {
     let from_env = variables.get("COMPOSE_PROFILES").map_or("", String::as_str);
     let from_env = from_env.split(',').map(str::trim).filter(|name| !name.is_empty());
@@ -210,7 +219,7 @@ fn profiles(options: &Options, variables: &Variables) -> Vec<String> {
         .collect()
 }
 
-/// The tree with only `profiles:` left of each inactive service, so that nothing else of it is judged.
+/// Removes every key except `profiles:` from inactive services, so that they are not validated.
 fn without_inactive(mut tree: Node, active: &[String]) -> Node {
     for service in each(&mut tree, "services") {
         let Value::Map(body) = &mut service.value else {
@@ -228,17 +237,19 @@ fn without_inactive(mut tree: Node, active: &[String]) -> Node {
     tree
 }
 
-/// What is read, and what it may use.
+/// The files and variables of the top-level project.
 struct Found {
     files: Vec<Input>,
-    /// Relative paths begin here.
+    /// The base directory for relative paths.
     base: PathBuf,
     env_files: Vec<PathBuf>,
     variables: Variables,
 }
 
-/// Finds the files: those named, or those that are meant, which variables may say. Each environment file is read once:
-/// a pipe is empty afterwards.
+/// Locates the Compose files and reads the environment files. If the caller gives no files, variables such as
+/// `COMPOSE_FILE` may select them.
+///
+/// Each environment file is read only once, because it may be a pipe.
 fn find(options: &Options, run: &mut Run<'_>) -> Found {
     let folder = project_dir(options, &options.files);
     let mut env_files = env_files_of(options, &folder);
@@ -250,7 +261,7 @@ fn find(options: &Options, run: &mut Run<'_>) -> Found {
         options.files.clone()
     };
     let base = project_dir(options, &files);
-    // Files that a variable names may stand in another folder, which has variables of its own.
+    // Files selected by a variable may be in another directory, which has its own `.env`.
     let is_read = |path: &PathBuf| env_files.iter().any(|read| same_file(read) == same_file(path));
     let mut further = env_files_of(options, &base);
     further.retain(|path| !is_read(path));
@@ -272,7 +283,7 @@ fn project_dir(options: &Options, files: &[Input]) -> PathBuf {
     options.project_dir.clone().or(first).unwrap_or_default()
 }
 
-/// Environment files to read: those named, or the usual one.
+/// Returns the environment files from the options, or else the `.env` in `base` if it exists.
 fn env_files_of(options: &Options, base: &FilePath) -> Vec<PathBuf> {
     let usual = base.join(".env");
     match options.env_files.as_slice() {
@@ -281,10 +292,10 @@ fn env_files_of(options: &Options, base: &FilePath) -> Vec<PathBuf> {
     }
 }
 
-/// All files as one.
+/// The result of merging the project's files.
 struct Merged {
     tree: Option<Node>,
-    /// With the stack's name.
+    /// The project's variables, including `COMPOSE_PROJECT_NAME`.
     variables: Rc<Variables>,
     own_name: String,
 }
@@ -315,7 +326,7 @@ fn merged(options: &Options, found: &Found, run: &mut Run<'_>) -> Merged {
     }
 }
 
-/// Services at the top level, as in the layout before `services:` came.
+/// Returns an error if the file uses the version 1 format, which has services at the top level.
 fn first_layout(tree: &Node) -> Option<Finding> {
     let map = tree.as_map()?;
     if map.get("services").is_some() {
@@ -336,13 +347,13 @@ fn first_layout(tree: &Node) -> Option<Finding> {
     Some(Finding::error(&entry.key, message).at(entry.place))
 }
 
-/// The name the caller gives: said, or in the environment.
+/// Returns the stack name from the options or from `COMPOSE_PROJECT_NAME`, if set.
 fn given_name(options: &Options, variables: &Variables) -> Option<String> {
     let given = options.stack_name.as_ref().or_else(|| variables.get(STACK_NAME));
     given.filter(|name| !name.is_empty()).cloned()
 }
 
-/// The stack's name, which everything in the files could use already.
+/// Validates and returns the stack name that was used during interpolation.
 fn stack_name(variables: &Variables, model: &Model, findings: &mut Findings) -> String {
     let name = variables.get(STACK_NAME).cloned().unwrap_or_default();
     if let Err(error) = check::check_stack_name(&name) {
@@ -356,7 +367,7 @@ fn stack_name(variables: &Variables, model: &Model, findings: &mut Findings) -> 
     name
 }
 
-/// The folder's name with the characters a stack may have.
+/// Derives a stack name from the directory name: lower case, with invalid characters removed.
 fn folder_name(base: &FilePath) -> String {
     let base = if base.as_os_str().is_empty() {
         FilePath::new(".")

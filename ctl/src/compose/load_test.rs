@@ -1,4 +1,4 @@
-//! The whole way of a file, for files nobody would write on purpose.
+//! End-to-end tests of loading, including malformed, oversized and randomly mutated files.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use crate::compose::convert::convert;
 use crate::compose::source::{MAX_FILE_BYTES, Place};
 use crate::render::diagnostic::{self, Style};
 
-/// One of nearly every key.
+/// A valid file that uses a wide range of keys.
 const LARGE: &str = r#"name: shop
 x-log: &log {driver: json-file, options: {max-size: "10m"}}
 services:
@@ -53,7 +53,8 @@ fn load_text(files: &[&str]) -> Result<Loaded, Box<Report>> {
     })
 }
 
-/// Loads, converts where that can be, shows what was found, and holds every place against its text.
+/// Loads and converts the files, and renders the findings. Asserts that a failure has an error and that every
+/// location is within its file.
 fn survive(files: &[&str]) {
     let outcome = load_text(files);
     let report = match &outcome {
@@ -272,7 +273,7 @@ fn hostile_files_are_refused_soon() {
     ] {
         let started = Instant::now();
         assert!(load_text(&[&text]).is_err());
-        // Generous for an unoptimised build on a busy machine; what it rules out is growth without bound.
+        // The limit allows for a debug build on a busy machine. It only rules out unbounded growth.
         assert!(started.elapsed() < Duration::from_secs(20), "{}", &text[..40]);
     }
 }
@@ -289,7 +290,8 @@ fn malformed_pieces_at_every_place_of_the_large_file_are_survived() {
     }
 }
 
-/// `services: {any: {ports: [{target: VALUE}]}}` for `services.*.ports[].target`.
+/// Builds a document with `value` at a key pattern: `services: {any: {ports: [{target: VALUE}]}}` for
+/// `services.*.ports[].target`.
 fn nested(key: &str, value: &str) -> String {
     let (mut open, mut close) = (String::new(), String::new());
     let parts: Vec<&str> = key.split('.').collect();

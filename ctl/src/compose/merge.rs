@@ -1,5 +1,8 @@
-//! Several files into one, by the Specification's rules: mappings by key, lists appended or by their items' identity,
-//! everything else replaced; `!reset` takes away and `!override` replaces. Works on trees in long shapes (`normal`).
+//! Merges Compose files by the rules of the Compose Specification. The trees must already be normalised to
+//! the long syntax.
+//!
+//! Mappings are merged by key. Lists are appended, or merged by an identifying key such as a mount's target.
+//! Other values are replaced. The `!reset` tag removes a value, and `!override` replaces it without merging.
 
 use std::collections::HashMap;
 
@@ -9,18 +12,18 @@ use super::path::Path;
 use super::short;
 use super::tree::{Map, Node, Tag, Value};
 
-/// How a later value meets an earlier one of the same key.
+/// The strategy for merging a later value into an earlier one.
 #[derive(Debug, Clone, Copy)]
 enum Rule {
-    /// By shape: mappings by key, lists appended, single values replaced.
+    /// Merge mappings by key, append lists and replace scalars.
     ByShape,
-    /// The later one alone.
+    /// Replace the earlier value.
     Replace,
-    /// Items of a list are one when this key is the same.
+    /// Replace list items for which this function returns the same key, and append the others.
     Items(fn(&Node) -> Option<String>),
-    /// By the published port first, then as a whole.
+    /// Match ports by published port, or by target port if none is published.
     Ports,
-    /// Options only stay when the driver stays.
+    /// Drop the earlier options if the driver changes.
     Logging,
     /// `disable` and `test` replace each other.
     HealthCheck,
@@ -58,7 +61,7 @@ fn rule(pattern: &str) -> Rule {
     }
 }
 
-/// The trees of all files, first to last, as one. `None` without any.
+/// Merges the trees in order. Returns `None` if there are none.
 pub fn merge(trees: Vec<Node>, findings: &mut Findings) -> Option<Node> {
     let merged = trees
         .into_iter()
@@ -66,12 +69,12 @@ pub fn merge(trees: Vec<Node>, findings: &mut Findings) -> Option<Node> {
     Some(settled(merged))
 }
 
-/// A service over the one it extends, as a later file over an earlier one.
+/// Merges a service over the service that it extends, by the same rules as for files.
 pub fn service(base: Node, over: Node, path: Path<'_>, findings: &mut Findings) -> Node {
     node(base, over, "services.*", path, findings)
 }
 
-/// The tree without what `!reset` takes away, and without tags.
+/// Removes the values tagged `!reset`, and clears all tags.
 fn settled(mut node: Node) -> Node {
     node.tag = Tag::None;
     match &mut node.value {
@@ -118,7 +121,7 @@ fn node(base: Node, over: Node, pattern: &str, path: Path<'_>, findings: &mut Fi
             tag: Tag::None,
             value,
         },
-        // An empty later mapping or list says nothing: `networks: {default: }` stays what it was.
+        // A later null leaves a mapping or list unchanged, as in `networks: {default: }`.
         (value, Value::Scalar(scalar)) if scalar.is_null() => Node {
             place,
             tag: base.tag,
@@ -149,7 +152,7 @@ fn node(base: Node, over: Node, pattern: &str, path: Path<'_>, findings: &mut Fi
     }
 }
 
-/// The earlier mapping without what the later one rules out.
+/// Removes the keys of `base` that are incompatible with `over`.
 fn prepared(mut base: Map, over: &Map, pattern: &str) -> Map {
     match rule(pattern) {
         Rule::Logging => {
@@ -243,7 +246,7 @@ fn mount_key(node: &Node) -> Option<String> {
     Some(target.trim_end_matches('/').to_owned())
 }
 
-/// Where a secret or config is seen; without a target, under its own name.
+/// Identifies a secret or config reference by its target, which defaults to its source name.
 fn reference_key(node: &Node) -> Option<String> {
     text_key(node)
         .or_else(|| field(node, "target"))
@@ -265,8 +268,9 @@ fn file_key(node: &Node) -> Option<String> {
     text_key(node).or_else(|| field(node, "path"))
 }
 
-/// A port of the node leads to one port of a container, so a later file that publishes the same one replaces the entry.
-/// Ports that the cluster chooses are known by what they lead to.
+/// Identifies a port by host IP, published port and protocol. A published port maps to one container port, so
+/// a later entry replaces an earlier one. If the cluster chooses the published port, the target port is used
+/// instead.
 fn port_key(node: &Node) -> Option<String> {
     let port = match text_key(node) {
         Some(text) => short::port(&text),

@@ -1,4 +1,4 @@
-//! Merging, rule by rule. Results are compared as one-line YAML, without places.
+//! Tests of each merge rule. Results are compared as single-line YAML, ignoring source locations.
 
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ use crate::compose::normal::normalise;
 use crate::compose::parse::parse;
 use crate::compose::source::Sources;
 
-/// One line: `{a: [1, 2]}`, null as `~`.
+/// Formats a tree on one line, such as `{a: [1, 2]}`. Null is written as `~`.
 fn shown(node: &Node) -> String {
     match &node.value {
         Value::Scalar(scalar) if scalar.is_null() => "~".to_owned(),
@@ -44,7 +44,7 @@ fn merged(files: &[&str]) -> (String, Vec<String>) {
     )
 }
 
-/// The one key of service `web`, after merging two bodies of it.
+/// Merges two definitions of the service `web` and returns the resulting body.
 fn web(base: &str, over: &str) -> String {
     let file = |body: &str| format!("services: {{web: {{{body}}}}}");
     let (text, findings) = merged(&[&file(base), &file(over)]);
@@ -228,7 +228,7 @@ fn a_name_given_twice_in_one_list_is_said() {
     assert_eq!(findings, ["A is given twice; this one counts"]);
 }
 
-/// Bodies of a service made of keys with every rule.
+/// Generates files with one service that combines keys with different merge rules.
 fn body() -> impl Strategy<Value = String> {
     let name = prop::sample::select(vec!["a", "b", "c"]);
     let key = prop_oneof![

@@ -1,5 +1,7 @@
-//! What a set of files says, typed, with names as the user wrote them. Knows no cluster names or ids: `convert` gives
-//! them. Whoever reads a value from here may rely on its form; whether values fit together is `check`'s business.
+//! The typed model of a Compose project.
+//!
+//! Objects have the names that the user wrote; `convert` adds the stack prefix. Each value is well-formed on
+//! its own, and `check` validates the relations between values.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,38 +19,39 @@ use shoal_proto::update::UpdatePolicy;
 
 use super::source::Place;
 
-/// A value and where it was written.
+/// A value with its source location.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct At<T> {
-    /// The value.
+    /// The parsed value.
     pub value: T,
-    /// Where.
+    /// Location of the value in its file.
     pub place: Place,
 }
 
-/// A stack, before it has a name.
+/// A Compose project, independent of the stack name that it is deployed under.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Model {
-    /// From `name:`.
+    /// The top-level `name:`.
     pub name: Option<At<String>>,
-    /// From `x-shoal: {on_failure: …}`.
+    /// The action on a failed deploy, from `x-shoal.on_failure`.
     pub on_failure: Option<OnFailure>,
-    /// By the name in the file.
+    /// Active services, by key.
     pub services: BTreeMap<String, Service>,
-    /// By the name in the file.
+    /// Declared networks, by key.
     pub networks: BTreeMap<String, Network>,
-    /// By the name in the file.
+    /// Declared volumes, by key.
     pub volumes: BTreeMap<String, Volume>,
-    /// By the name in the file.
+    /// Declared secrets, by key.
     pub secrets: BTreeMap<String, Content>,
-    /// By the name in the file.
+    /// Declared configs, by key.
     pub configs: BTreeMap<String, Content>,
-    /// Services left out because none of their profiles is active, with these profiles.
+    /// Services that have no active profile, each with its list of profiles.
     pub inactive: BTreeMap<String, Vec<String>>,
 }
 
 impl Model {
-    /// Whether a service ends by itself and is not started again: others wait for its end, and it names no restart.
+    /// Returns whether a service is a one-off task by default: it has no restart policy, and another service
+    /// waits for it to complete.
     #[must_use]
     pub fn runs_once(&self, name: &str) -> bool {
         let policy = self.services.get(name).map(|service| &service.deploy.restart);
@@ -60,7 +63,8 @@ impl Model {
     }
 }
 
-/// Variables as the Engine takes them: a name alone removes one of the image's.
+/// Formats variables for the Engine as `NAME=value`. A variable without a value becomes `NAME`, which unsets
+/// the image's variable.
 #[must_use]
 pub fn entries(variables: &BTreeMap<String, Option<String>>) -> Vec<String> {
     let entry = |(name, value): (&String, &Option<String>)| match value {
@@ -70,187 +74,188 @@ pub fn entries(variables: &BTreeMap<String, Option<String>>) -> Vec<String> {
     variables.iter().map(entry).collect()
 }
 
-/// One service.
+/// An entry of `services:`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Service {
-    /// Where its name stands.
+    /// Location of the service's key.
     pub place: Place,
-    /// `image:`; absent in a fragment or beside `build:`.
+    /// The image. May be absent in a partial definition or when `build:` is set.
     pub image: Option<At<String>>,
-    /// Whether there is a `build:`, and where.
+    /// Location of `build:`, if present.
     pub build: Option<Place>,
-    /// Replaces the image's command.
+    /// Overrides the image's command.
     pub command: Option<Vec<String>>,
-    /// Replaces the image's entrypoint.
+    /// Overrides the image's entrypoint.
     pub entrypoint: Option<Vec<String>>,
-    /// From files and from `environment:`; none removes the image's variable.
+    /// Variables from `env_file:` and `environment:`. A value of `None` unsets the image's variable.
     pub environment: BTreeMap<String, Option<String>>,
     /// Container labels.
     pub labels: BTreeMap<String, String>,
-    /// Hostname, with templates.
+    /// Hostname; may contain template placeholders.
     pub hostname: Option<String>,
     /// Working directory.
     pub working_dir: Option<String>,
-    /// `user[:group]`.
+    /// The user to run as, in the form `user[:group]`.
     pub user: Option<String>,
-    /// Further groups.
+    /// Supplementary groups, from `group_add:`.
     pub groups: Vec<String>,
-    /// `tty`, `stdin_open`, `read_only`, `privileged`, `init`.
+    /// The boolean container options.
     pub switches: Switches,
-    /// Signal that asks it to stop.
+    /// The signal that stops the container.
     pub stop_signal: Option<String>,
-    /// How long it may take to stop.
+    /// Time between the stop signal and `SIGKILL`.
     pub stop_grace_ms: Option<u64>,
-    /// Health check.
+    /// Overrides the image's health check.
     pub health: Option<HealthCheck>,
-    /// `volumes:` and `tmpfs:`.
+    /// Mounts from `volumes:` and `tmpfs:`.
     pub mounts: Vec<At<Mount>>,
-    /// Secrets it sees.
+    /// Secrets mounted in the container.
     pub secrets: Vec<At<Reference>>,
-    /// Configs it sees.
+    /// Configs mounted in the container.
     pub configs: Vec<At<Reference>>,
-    /// Lines of the hosts file: name and address.
+    /// Extra `/etc/hosts` entries, as `(name, address)` pairs.
     pub extra_hosts: Vec<(String, String)>,
-    /// `dns`, `dns_search`, `dns_opt`.
+    /// Resolver settings from `dns:`, `dns_search:` and `dns_opt:`.
     pub dns: shoal_proto::container::DnsConfig,
-    /// Added capabilities.
+    /// Linux capabilities to add.
     pub cap_add: Vec<String>,
-    /// Dropped capabilities.
+    /// Linux capabilities to drop.
     pub cap_drop: Vec<String>,
     /// Security options.
     pub security_opt: Vec<String>,
-    /// Kernel settings.
+    /// Kernel parameters.
     pub sysctls: BTreeMap<String, String>,
-    /// Limits per process.
+    /// Per-process resource limits.
     pub ulimits: Vec<Ulimit>,
-    /// Devices of the host.
+    /// Host devices to expose in the container.
     pub devices: Vec<Device>,
     /// Size of `/dev/shm` in bytes.
     pub shm_bytes: Option<u64>,
-    /// -1000 … 1000.
+    /// OOM score adjustment, from -1000 to 1000.
     pub oom_score_adj: Option<i64>,
-    /// What is for the Engine alone.
+    /// Options that are passed through to the Engine.
     pub engine: EngineOptions,
-    /// `post_start:` and `pre_stop:`.
+    /// Lifecycle hooks from `post_start:` and `pre_stop:`.
     pub hooks: Hooks,
-    /// When to pull.
+    /// Image pull policy.
     pub pull: PullPolicy,
-    /// What the image must be built for.
+    /// The required image platform.
     pub platform: Option<Platform>,
-    /// Where output goes.
+    /// Log driver and its options.
     pub logging: Option<LogDriver>,
-    /// Published ports, ranges written out.
+    /// Published ports, with ranges expanded.
     pub ports: Vec<At<Port>>,
-    /// Networks by the name in the file; empty means `default`.
+    /// Network attachments, by network key. Empty means the `default` network.
     pub networks: BTreeMap<String, At<Attachment>>,
-    /// Instead of networks.
+    /// The `host` or `none` mode, which replaces `networks`.
     pub network_mode: Option<At<NetworkMode>>,
-    /// Services it waits for.
+    /// Dependencies, by service key.
     pub depends_on: BTreeMap<String, At<Dependency>>,
-    /// Kept as a network alias.
+    /// The `container_name:`, which is used only as a network alias.
     pub container_name: Option<String>,
-    /// Profiles it belongs to; none means always active.
+    /// The profiles that enable the service. Empty means always active.
     pub profiles: Vec<String>,
-    /// How many, where, and how it changes.
+    /// Scaling, placement, resources and update policies.
     pub deploy: Deploy,
 }
 
-/// Settings that are on or off.
+/// The boolean options of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Switches {
     /// Allocate a terminal.
     pub tty: bool,
     /// Keep standard input open.
     pub stdin_open: bool,
-    /// Root file system is read-only.
+    /// Mount the root file system read-only.
     pub read_only: bool,
-    /// All rights on the host.
+    /// Run the container in privileged mode.
     pub privileged: bool,
-    /// Run an init; none means the Engine's default.
+    /// Run an init process. `None` means the Engine's default.
     pub init: Option<bool>,
 }
 
-/// One mounted file system.
+/// A mount in a service's container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
     /// Absolute path in the container.
     pub target: String,
-    /// Not writable.
+    /// Whether the mount is read-only.
     pub read_only: bool,
-    /// What is mounted.
+    /// The mount's type and source.
     pub source: MountSource,
 }
 
-/// What is mounted.
+/// The type and source of a mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MountSource {
-    /// A path of the node.
+    /// A bind mount of a path on the node.
     Bind {
-        /// Absolute path.
+        /// Absolute path on the node.
         path: String,
-        /// Propagation; empty means the Engine's default.
+        /// Mount propagation mode; empty means the Engine's default.
         propagation: String,
-        /// Make the path when it is missing.
+        /// Whether to create the path if it is missing.
         create: bool,
-        /// What becomes of mounts below the path.
+        /// How submounts of the path are handled.
         recursion: Recursion,
     },
-    /// A volume.
+    /// A named or anonymous volume.
     Volume {
-        /// Name in the file; none makes an anonymous one.
+        /// The key under the top-level `volumes:`, or `None` for an anonymous volume.
         name: Option<String>,
-        /// Do not copy what the image has there.
+        /// Do not populate a new volume with the image's files at the target.
         no_copy: bool,
         /// Path inside the volume.
         subpath: String,
-        /// Labels of an anonymous volume.
+        /// Labels to set on the volume.
         labels: BTreeMap<String, String>,
     },
-    /// The files of another image.
+    /// The file system of another image.
     Image {
-        /// Its name.
+        /// The image reference.
         image: String,
         /// Path inside the image.
         subpath: String,
     },
-    /// A file of this machine that is taken along.
+    /// A local file, shipped as a config or secret.
     File(LocalFile),
-    /// A directory of this machine that is shipped file by file.
+    /// A local directory, shipped file by file.
     Directory(LocalDirectory),
-    /// Memory.
+    /// An in-memory file system.
     Tmpfs {
-        /// Bytes; zero means no bound of its own.
+        /// Size limit; zero means the default.
         size_bytes: u64,
-        /// Mode of the root; zero means 1777.
+        /// Mode of the root directory; zero means 1777.
         mode: u32,
-        /// Further options, such as `uid=1000,exec`.
+        /// Other mount options, such as `uid=1000,exec`.
         options: String,
     },
 }
 
-/// A directory of this machine that a mount names.
+/// A bind-mounted directory on the machine that runs the CLI.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalDirectory {
-    /// Its path as written.
+    /// The path as written in the Compose file.
     pub source: String,
-    /// Its files, by their paths relative to it.
+    /// The files, by path relative to the directory.
     pub files: BTreeMap<String, LocalFile>,
 }
 
-/// A file of this machine that a mount names.
+/// A bind-mounted file on the machine that runs the CLI.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LocalFile {
-    /// Its path as written.
+    /// The path as written in the Compose file.
     pub source: String,
-    /// Its content.
+    /// The file's contents.
     pub bytes: Arc<[u8]>,
-    /// Mode bits a task sees.
+    /// Permission bits in the container.
     pub mode: u32,
-    /// User and group who own it, where its owner alone may read it: then it is a secret, else a config.
+    /// The `(uid, gid)` of a file that only its owner may read. Such a file is shipped as a secret, and any
+    /// other file as a config.
     pub owner: Option<(u32, u32)>,
 }
 
-/// The bytes never show.
+/// Omits the contents, which may be secret.
 impl std::fmt::Debug for LocalFile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let size_bytes = self.bytes.len();
@@ -261,226 +266,227 @@ impl std::fmt::Debug for LocalFile {
     }
 }
 
-/// A secret or config as a service sees it.
+/// A service's reference to a secret or config.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reference {
-    /// Name in the file.
+    /// The key under the top-level `secrets:` or `configs:`.
     pub source: String,
-    /// Path or name; none means the source's name.
+    /// Path or file name in the container. Defaults to `source`.
     pub target: Option<String>,
-    /// Owner; empty means 0.
+    /// Owning user id; empty means 0.
     pub uid: String,
-    /// Group; empty means 0.
+    /// Owning group id; empty means 0.
     pub gid: String,
-    /// Mode bits.
+    /// Permission bits.
     pub mode: u32,
 }
 
-/// One published port.
+/// A published port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Port {
-    /// Label of the user's.
+    /// A user-defined name for the port.
     pub name: String,
-    /// Address of the node; none means all.
+    /// The node address to listen on. `None` means all addresses.
     pub host_ip: Option<IpAddr>,
-    /// Port of the node; none lets the cluster choose.
+    /// The port on the node. `None` lets the cluster choose.
     pub published: Option<u16>,
-    /// Port of the container.
+    /// The port in the container.
     pub target: u16,
-    /// Protocol.
+    /// Transport protocol.
     pub protocol: Protocol,
-    /// Who answers.
+    /// Ingress or host mode.
     pub mode: PortMode,
-    /// Which ready tasks come first.
+    /// Which ready tasks the load balancer prefers. `None` treats all equally.
     pub prefer: Option<Prefer>,
 }
 
-/// Who answers on a published port.
+/// The publish mode of a port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum PortMode {
-    /// Every node.
+    /// Published on every node through the routing mesh.
     #[default]
     Ingress,
-    /// The node that runs the task.
+    /// Published only on the node that runs the task.
     Host,
 }
 
-/// A service on a network.
+/// A service's settings for one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attachment {
-    /// Further names on it.
+    /// Additional DNS names on the network.
     pub aliases: Vec<String>,
-    /// Whether the service goes by those alone, and not by its own name.
+    /// Whether to register only the aliases, and not the service name.
     pub aliases_alone: bool,
-    /// Options of a task's interface there.
+    /// Driver options for the task's interface on the network.
     pub driver_options: BTreeMap<String, String>,
 }
 
-/// What a service has instead of networks.
+/// The supported values of `network_mode:`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetworkMode {
-    /// The node's own network.
+    /// Use the node's network namespace.
     Host,
-    /// Nothing.
+    /// Disable networking.
     None,
 }
 
-/// What must have happened to another service first.
+/// An entry of `depends_on:`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dependency {
-    /// What.
+    /// The state that the other service must reach.
     pub condition: Condition,
-    /// Whether it may be missing.
+    /// Whether the other service must be part of the deploy.
     pub need: Need,
-    /// Whether this service gets new tasks when the other one does.
+    /// Whether this service is restarted when the other service's tasks are replaced.
     pub restart: bool,
 }
 
-/// What must have happened.
+/// The `condition:` of a dependency.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Condition {
-    /// It runs.
+    /// `service_started`: the service is running.
     #[default]
     Started,
-    /// It is healthy.
+    /// `service_healthy`: the service passes its health check.
     Healthy,
-    /// It ended with exit code zero.
+    /// `service_completed_successfully`: the service exited with code 0.
     Completed,
 }
 
-/// Whether a dependency may be missing.
+/// The `required:` setting of a dependency.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Need {
-    /// It must be there.
+    /// The dependency must be active.
     #[default]
     Required,
-    /// It is waited for only when it is there.
+    /// The dependency is ignored if it is undefined or inactive.
     Optional,
 }
 
-/// How many tasks, where, and how they change.
+/// A service's `deploy:` section, combined with the equivalent service-level keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Deploy {
-    /// Kind of service.
+    /// The service mode.
     pub mode: Option<At<ModeName>>,
-    /// How many; from `deploy.replicas` or `scale`.
+    /// The replica count, from `deploy.replicas` or `scale`.
     pub replicas: Option<At<u64>>,
-    /// At once, for jobs.
+    /// Maximum number of concurrent tasks of a replicated job.
     pub max_concurrent: Option<At<u64>>,
     /// Service labels.
     pub labels: BTreeMap<String, String>,
-    /// How the name resolves.
+    /// Whether the service name resolves to a virtual IP or to the task addresses.
     pub endpoint: Option<At<EndpointMode>>,
-    /// Constraints as written.
+    /// Placement constraints, unparsed.
     pub constraints: Vec<At<String>>,
-    /// Node properties to spread over.
+    /// Node attributes to spread tasks over, from `placement.preferences`.
     pub spread: Vec<At<String>>,
-    /// Zero means no bound.
+    /// Maximum replicas per node; zero means unlimited.
     pub max_per_node: u64,
-    /// Enforced by the Engine.
+    /// Resource limits, which the Engine enforces.
     pub limits: Resources,
-    /// Counted by the scheduler.
+    /// Resource reservations, which the scheduler accounts for.
     pub reservations: Resources,
-    /// Countable things of a node that each task needs for itself.
+    /// Generic resources, such as GPUs, that each task reserves exclusively.
     pub generic: Wishes,
-    /// From `deploy.restart_policy`, else from `restart`.
+    /// The restart policy from `deploy.restart_policy`, or else from `restart`.
     pub restart: Option<RestartPolicy>,
-    /// Rules of an update.
+    /// The policy from `update_config:`.
     pub update: Option<At<UpdatePolicy>>,
-    /// Rules of a rollback.
+    /// The policy from `rollback_config:`.
     pub rollback: Option<At<UpdatePolicy>>,
-    /// By how many tasks two values of the first spread label may differ; zero means no bound.
+    /// Maximum difference in task count between two values of the first spread attribute; zero means
+    /// unlimited.
     pub max_skew: u64,
-    /// Tasks that go on running whatever is updated or moved; zero means no such number.
+    /// Minimum number of tasks that keep running during updates and moves; zero means no minimum.
     pub min_available: u64,
 }
 
-/// The kinds of services.
+/// The value of `deploy.mode`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ModeName {
-    /// So many tasks.
+    /// A fixed number of tasks.
     #[default]
     Replicated,
-    /// One per node.
+    /// One task per node.
     Global,
-    /// So many completions.
+    /// A job that runs a fixed number of tasks to completion.
     ReplicatedJob,
-    /// One completion per node.
+    /// A job that runs one task to completion on each node.
     GlobalJob,
 }
 
-/// A network.
+/// An entry of the top-level `networks:`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
-    /// Where its name stands; none for the default network that no file mentions.
+    /// Location of the network's key. `None` for the implicit default network.
     pub place: Option<Place>,
-    /// `name:`, free of the stack's prefix.
+    /// The explicit `name:`, which gets no stack prefix.
     pub name: Option<String>,
-    /// Whether the stack makes it.
+    /// Whether the network is created by the stack or is external.
     pub owner: Owner,
-    /// `overlay` or `bridge`; empty when not written.
+    /// `overlay` or `bridge`; empty if unspecified.
     pub driver: String,
-    /// Options of the driver.
+    /// Options from `driver_opts:`.
     pub driver_options: BTreeMap<String, String>,
-    /// Labels.
+    /// Network labels.
     pub labels: BTreeMap<String, String>,
-    /// No way out.
+    /// Whether the network has no external connectivity.
     pub internal: bool,
-    /// Containers started by hand may join.
+    /// Whether standalone containers may attach.
     pub attachable: bool,
-    /// Subnet; empty lets the cluster choose.
+    /// IPv4 subnet in CIDR notation; empty lets the cluster choose.
     pub subnet: String,
-    /// Gateway; empty lets the cluster choose.
+    /// Gateway address; empty lets the cluster choose.
     pub gateway: String,
-    /// IPv6 addresses beside the IPv4 ones.
+    /// Whether the network has IPv6 addresses in addition to IPv4.
     pub ipv6: bool,
 }
 
-/// Whether the stack makes an object or finds it.
+/// Whether an object belongs to the stack or is external.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Owner {
-    /// Made with the stack.
+    /// The stack creates the object.
     #[default]
     Stack,
-    /// `external: true`.
+    /// The object must already exist (`external: true`).
     External,
 }
 
-/// A named volume.
+/// An entry of the top-level `volumes:`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
-    /// Where its name stands.
+    /// Location of the volume's key.
     pub place: Place,
-    /// `name:`, free of the stack's prefix.
+    /// The explicit `name:`, which gets no stack prefix.
     pub name: Option<String>,
-    /// Whether the stack makes it.
+    /// Whether the volume is created by the stack or is external.
     pub owner: Owner,
-    /// Driver; empty means `local`.
+    /// Volume driver; empty means `local`.
     pub driver: String,
-    /// Options of the driver.
+    /// Options from `driver_opts:`.
     pub driver_options: BTreeMap<String, String>,
-    /// Labels.
+    /// Volume labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// A secret or a config.
+/// An entry of the top-level `secrets:` or `configs:`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Content {
-    /// Where its name stands.
+    /// Location of the entry's key.
     pub place: Place,
-    /// `name:`, free of the stack's prefix.
+    /// The explicit `name:`, which gets no stack prefix.
     pub name: Option<String>,
-    /// Labels.
+    /// Labels of the secret or config.
     pub labels: BTreeMap<String, String>,
-    /// The bytes; none when it is external, or when a finding says why there are none.
+    /// The contents. `None` if the object is external, or if reading it failed and an error was reported.
     pub bytes: Option<Arc<[u8]>>,
-    /// Whether they are a template.
+    /// Whether the contents are plain or a template.
     pub form: ContentForm,
-    /// Whether the stack makes it.
+    /// Whether the object is created by the stack or is external.
     pub owner: Owner,
 }
 
-/// The bytes never show.
+/// Omits the contents, which may be secret.
 impl std::fmt::Debug for Content {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Content")

@@ -1,5 +1,7 @@
-//! Short shapes to long ones, file by file and before merging, so that each key is merged and read in one shape only:
-//! lists of `NAME=value` become mappings, single values become lists. Keeps every place.
+//! Rewrites short syntax as long syntax, so that later stages handle one form per key. For example, lists of
+//! `NAME=value` become mappings, and scalars become lists.
+//!
+//! Each file is normalised before merging. Source locations are preserved.
 
 use std::collections::HashMap;
 
@@ -8,12 +10,12 @@ use super::path::Path;
 use super::short;
 use super::tree::{Entry, Node, Value};
 
-/// How the short form of a key becomes the long one.
+/// A conversion from short syntax to long syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
     /// `[A=1, B]` → `{A: 1, B: }`
     KeyValue,
-    /// As [`Shape::KeyValue`], with an empty text where there is no `=`.
+    /// Like [`Shape::KeyValue`], but an item without `=` gets an empty string.
     Labels,
     /// `[a, b]` → `{a: , b: }`
     Names,
@@ -25,7 +27,7 @@ pub enum Shape {
     Under(&'static str),
 }
 
-/// Keys below which every key is a name of the user's.
+/// Patterns of the mappings that have user-defined names as keys.
 const USER_NAMED: &[&str] = &[
     "services",
     "networks",
@@ -37,7 +39,7 @@ const USER_NAMED: &[&str] = &[
     "services.*.ulimits",
 ];
 
-/// The pattern of a key below `parent`, with `*` for a name of the user's.
+/// Returns the pattern of `key` under the pattern `parent`. A user-defined name becomes `*`.
 #[must_use]
 pub fn child_pattern(parent: &str, key: &str) -> String {
     let name = if USER_NAMED.contains(&parent) { "*" } else { key };
@@ -48,7 +50,7 @@ pub fn child_pattern(parent: &str, key: &str) -> String {
     }
 }
 
-/// The shape a key is brought into.
+/// Returns the conversion for a key pattern, if it has one.
 #[must_use]
 pub fn shape_of(pattern: &str) -> Option<Shape> {
     let shape = match pattern {
@@ -102,7 +104,7 @@ pub fn shape_of(pattern: &str) -> Option<Shape> {
     Some(shape)
 }
 
-/// Brings a whole file into long shapes.
+/// Converts a whole file to long syntax.
 pub fn normalise(tree: &mut Node, findings: &mut Findings) {
     walk(tree, "", Path::Root, findings);
 }
@@ -147,7 +149,7 @@ fn reshape(node: &mut Node, shape: Shape, path: Path<'_>, findings: &mut Finding
     }
 }
 
-/// The new shape with the tag the old one had.
+/// Returns `new` with the merge tag of `old`.
 fn retagged(old: &Node, mut new: Node) -> Node {
     new.tag = old.tag;
     new

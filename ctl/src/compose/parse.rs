@@ -1,5 +1,8 @@
-//! Text → tree, with every key's place, within limits. Decides nothing about Compose: only what the YAML says, and what
-//! YAML must not say here (tabs as indentation, repeated keys, aliases that never end).
+//! Parses YAML into a tree with source locations, expanding aliases and merge keys. The parser does not
+//! interpret Compose keys.
+//!
+//! It rejects tab indentation, duplicate keys and recursive aliases. Limits on depth and size protect against
+//! alias bombs.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -11,16 +14,17 @@ use super::source::{FileId, Place, Sources};
 use super::tree::{Entry, Map, Node, Scalar, Style, Tag, Value};
 use super::{layout, yaml_help};
 
-/// Deepest nesting, aliases written out.
+/// Maximum nesting depth after alias expansion.
 pub const MAX_DEPTH: usize = 64;
-/// Most values in one file, aliases written out.
+/// Maximum number of values in one file after alias expansion.
 pub const MAX_NODES: usize = 200_000;
-/// Most documents in one file.
+/// Maximum number of documents in one file.
 const MAX_DOCUMENTS: usize = 100;
-/// Most bytes of text in one file, aliases written out.
+/// Maximum size of the text in one file after alias expansion.
 pub const MAX_TEXT_BYTES: usize = 16 * 1024 * 1024;
 
-/// Reads a file of one document. `None` when there is no tree to go on with; what is wrong is in `findings` either way.
+/// Parses a file that must contain exactly one document. Returns `None` if there is no usable tree. Errors
+/// may be added to `findings` even if a tree is returned.
 pub fn parse(sources: &Sources, file: FileId, findings: &mut Findings) -> Option<Node> {
     let mut documents = documents(sources, file, findings).into_iter();
     let first = documents.next()?;
@@ -37,7 +41,7 @@ pub fn parse(sources: &Sources, file: FileId, findings: &mut Findings) -> Option
     None
 }
 
-/// Reads the documents of a file, except empty ones. There are none if the file is not valid.
+/// Parses all non-empty documents of a file. Returns an empty list if the file is not valid YAML.
 pub fn documents(sources: &Sources, file: FileId, findings: &mut Findings) -> Vec<Node> {
     let text = &sources.get(file).text;
     let built = yaml_help::unreadable(text, file)
@@ -45,7 +49,7 @@ pub fn documents(sources: &Sources, file: FileId, findings: &mut Findings) -> Ve
         .and_then(|()| {
             let text = text.strip_prefix('\u{feff}').unwrap_or(text);
             build(text, Builder::new(file, BTreeMap::new())).or_else(|finding| match layout::indent(text) {
-                // A later problem is the one that Docker would report.
+                // If both attempts fail, report the error on the later line, as Docker would.
                 Some(indented) => {
                     build(&indented.text, Builder::new(file, indented.added)).map_err(|later| {
                         if line_of(&later) > line_of(&finding) {
@@ -84,27 +88,28 @@ fn build(text: &str, mut builder: Builder) -> Result<Builder, Finding> {
     }
 }
 
-/// The parser complains about a bad line when it meets the next one, or already in the one before.
+/// Returns a finding's line number, or 0 if it has none. The YAML parser may report an error one line before
+/// or after the offending line.
 fn line_of(finding: &Finding) -> usize {
     finding.place.map_or(0, |place| place.line)
 }
 
-/// An anchored value, with what writing it out costs.
+/// An anchored value, with the node count and depth that each alias of it adds.
 struct Anchor {
     node: Node,
     nodes: usize,
     height: usize,
 }
 
-/// A collection that is not closed yet.
+/// A list or mapping that is still being parsed.
 struct Open {
     place: Place,
     anchor: usize,
     tag: Tag,
     inside: Inside,
-    /// Values in it so far, itself included.
+    /// Number of values so far, including the collection itself.
     nodes: usize,
-    /// Levels below it so far.
+    /// Nesting depth so far, including the collection itself.
     height: usize,
 }
 
@@ -118,6 +123,7 @@ enum Inside {
     },
 }
 
+/// Builds trees from the YAML parser's events, and enforces the limits.
 struct Builder {
     file: FileId,
     open: Vec<Open>,
@@ -125,10 +131,12 @@ struct Builder {
     documents: Vec<Node>,
     nodes: usize,
     bytes: usize,
-    /// The spaces that were put before lines, by line number.
+    /// The number of spaces that reindenting added, by line number. Used to map columns back to the original
+    /// text.
     added: BTreeMap<usize, usize>,
     repeated: Vec<Finding>,
-    /// First and last line of each block or quoted text that spans lines; tabs in them are content.
+    /// First and last line of each block scalar and multi-line quoted scalar. Tabs on these lines are
+    /// content, not indentation.
     multiline: Vec<(usize, usize)>,
 }
 
@@ -198,7 +206,7 @@ impl Builder {
         let (first, last) = (span.start.line(), span.end.line());
         match style {
             ScalarStyle::Plain => {}
-            // A block's span begins with its content, on the line after the sign.
+            // The span of a block scalar starts at its content, on the line after the `|` or `>`.
             ScalarStyle::Literal | ScalarStyle::Folded => {
                 self.multiline.push((first.saturating_sub(1), last))
             }
@@ -256,7 +264,7 @@ impl Builder {
         if self.open.len() + height > MAX_DEPTH {
             return Err(too_deep(place));
         }
-        // Copied only when it is known to fit.
+        // Check the limits before cloning the value.
         self.count(nodes, bytes, place)?;
         self.finish(self.anchors[&id].node.clone(), 0, nodes, height)
     }
@@ -274,10 +282,10 @@ impl Builder {
         Err(Finding::error("", format!("more than {excess} once aliases are written out")).at(place))
     }
 
-    /// Hands a complete value to the collection around it.
+    /// Records the anchor of a completed value, if any, and adds the value to its parent collection.
     fn finish(&mut self, node: Node, anchor: usize, nodes: usize, height: usize) -> Result<(), Finding> {
         if anchor > 0 {
-            // The copy that is kept costs memory as well: anchors within anchors add up.
+            // The stored copy also counts towards the limits, because nested anchors multiply the memory use.
             self.count(nodes, node.text_bytes(), node.place)?;
             self.anchors.insert(
                 anchor,
@@ -297,7 +305,7 @@ impl Builder {
         Ok(())
     }
 
-    /// The path of a key of the mapping that is being read.
+    /// Returns the full path of a key in the mapping that is being parsed.
     fn path(&self, key: &str) -> String {
         let mut path = String::new();
         for open in self.open.iter().rev().skip(1).rev() {
@@ -407,7 +415,7 @@ fn scalar(place: Place, text: String, style: ScalarStyle, tag: Option<&YamlTag>)
     })
 }
 
-/// What a tag asks for: a way of merging, or a style.
+/// Interprets a YAML tag as a merge tag (`!reset` or `!override`) or as a forced scalar style.
 fn read_tag(place: Place, tag: Option<&YamlTag>) -> Result<(Tag, Option<Style>), Finding> {
     let Some(tag) = tag else {
         return Ok((Tag::None, None));

@@ -1,4 +1,4 @@
-//! How a file becomes a tree, and what it must not contain.
+//! Tests of YAML parsing: source locations, merge keys, tags, error messages and limits.
 
 use proptest::prelude::*;
 

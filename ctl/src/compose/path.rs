@@ -1,26 +1,27 @@
-//! The path of a key, built while walking a tree and written out only when something is to be said about it.
+//! Key paths for diagnostics. A path is a linked list on the stack, so walking a tree allocates only when a
+//! path is formatted.
 
 use std::fmt;
 
-/// Where a walk stands: `services.web.ports[0]`.
+/// The path of a value in a YAML tree, such as `services.web.ports[0]`.
 #[derive(Debug, Clone, Copy)]
 pub enum Path<'a> {
-    /// The file itself.
+    /// The root of the document.
     Root,
-    /// A key of a mapping.
+    /// A key in the mapping at the parent path.
     Key(&'a Path<'a>, &'a str),
-    /// An item of a list, from 0.
+    /// A zero-based index into the list at the parent path.
     Item(&'a Path<'a>, usize),
 }
 
 impl<'a> Path<'a> {
-    /// The path of a key below this one.
+    /// Returns the path of a key under this path.
     #[must_use]
     pub fn key(&'a self, key: &'a str) -> Self {
         Self::Key(self, key)
     }
 
-    /// The path of an item below this one.
+    /// Returns the path of a list item under this path.
     #[must_use]
     pub fn item(&'a self, index: usize) -> Self {
         Self::Item(self, index)

@@ -1,5 +1,8 @@
-//! The files of one project → one tree. Each is read, its variables are put in, and what it takes from other files is
-//! written out; then all are merged. An included file begins a project of its own, with its own folder and variables.
+//! Combines the files of one project into one tree.
+//!
+//! Each file is parsed, interpolated and normalised, and its `include:` and `extends:` are expanded. The
+//! results are then merged in order. An included file starts a nested project with its own directory and
+//! variables.
 
 use std::path::{Path as FilePath, PathBuf};
 use std::rc::Rc;
@@ -11,39 +14,39 @@ use super::source::FileId;
 use super::tree::Node;
 use super::{dotenv, extends, include, interpolate, merge, normal};
 
-/// Where a project's files stand and what they know.
+/// The directory and variables that a project's files share.
 #[derive(Debug, Clone)]
 pub(super) struct Project {
-    /// Relative paths begin here.
+    /// The base directory for relative paths.
     pub(super) folder: PathBuf,
-    /// The folder of the outermost project.
+    /// The directory of the top-level project.
     pub(super) root: PathBuf,
-    /// What `${…}` may name.
+    /// The variables available for interpolation.
     pub(super) variables: Rc<Variables>,
-    /// Files whose `include:` is being read, outermost first.
+    /// Canonical paths of the including files, outermost first. Used to detect cycles and to limit the depth.
     pub(super) open: Vec<PathBuf>,
 }
 
-/// A file as it was written: no variables are put in yet.
+/// A parsed YAML document before interpolation.
 pub(super) struct Written {
     file: FileId,
-    /// None for a text that came another way.
+    /// The canonical path, or `None` if the input was passed as text.
     path: Option<PathBuf>,
     tree: Node,
 }
 
-/// The merged tree; none when no file gave one.
+/// Parses and merges `files`. Returns `None` if none of them could be parsed.
 pub(super) fn tree(run: &mut Run<'_>, project: &Project, files: &[Input]) -> Option<Node> {
     let written = read(run, files);
     merged(run, project, written)
 }
 
-/// The files that can be read.
+/// Parses `files`. Files that cannot be read are reported and skipped.
 pub(super) fn read(run: &mut Run<'_>, files: &[Input]) -> Vec<Written> {
     files.iter().flat_map(|input| documents(run, input)).collect()
 }
 
-/// The documents of one file are merged like files.
+/// Parses one file. Its YAML documents are later merged as if they were separate files.
 fn documents(run: &mut Run<'_>, input: &Input) -> Vec<Written> {
     let (file, path) = match input {
         Input::File(path) => match run.open(path) {
@@ -65,21 +68,21 @@ fn documents(run: &mut Run<'_>, input: &Input) -> Vec<Written> {
         .collect()
 }
 
-/// The `name:` of the last file that has one.
+/// Returns the interpolated `name:` of the last document that has a non-empty one.
 pub(super) fn name(written: &[Written], variables: &Variables) -> Option<String> {
     let lookup = |name: &str| variables.get(name).cloned();
     let names = written
         .iter()
         .rev()
         .filter_map(|file| file.tree.as_map()?.get("name")?.as_scalar());
-    // What is wrong with it is said when the variables are put into the file.
+    // Ignore interpolation errors here. They are reported when the whole file is interpolated.
     names
         .filter_map(|name| interpolate::expand(&name.text, &lookup).ok())
         .map(|expanded| expanded.text)
         .find(|name| !name.is_empty())
 }
 
-/// Files with all they take from elsewhere, as one tree.
+/// Interpolates and expands each document, and merges the results.
 pub(super) fn merged(run: &mut Run<'_>, project: &Project, written: Vec<Written>) -> Option<Node> {
     let mut trees = Vec::new();
     for Written { file, path, mut tree } in written {
@@ -93,7 +96,7 @@ pub(super) fn merged(run: &mut Run<'_>, project: &Project, written: Vec<Written>
     merge::merge(trees, run.findings)
 }
 
-/// Puts variables in and brings keys into their long shapes.
+/// Interpolates and normalises a tree, and records the project's variables as the scope of its file.
 pub(super) fn fill(run: &mut Run<'_>, project: &Project, file: FileId, tree: &mut Node) {
     run.scopes.insert(file, Rc::clone(&project.variables));
     let lookup = |name: &str| project.variables.get(name).cloned();
@@ -101,7 +104,7 @@ pub(super) fn fill(run: &mut Run<'_>, project: &Project, file: FileId, tree: &mu
     normal::normalise(tree, run.findings);
 }
 
-/// `outer` over what the environment files say.
+/// Reads the environment files and returns their variables combined with `outer`, which takes precedence.
 pub(super) fn variables(run: &mut Run<'_>, outer: &Variables, files: &[PathBuf]) -> Variables {
     let mut variables = Variables::new();
     for path in files {
@@ -123,7 +126,7 @@ pub(super) fn variables(run: &mut Run<'_>, outer: &Variables, files: &[PathBuf])
     variables
 }
 
-/// The path by which a file is known however it is named.
+/// Returns the canonical path of a file, or `path` unchanged if it cannot be resolved.
 pub(super) fn same_file(path: &FilePath) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.to_path_buf())
 }

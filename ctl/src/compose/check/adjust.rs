@@ -1,5 +1,5 @@
-//! Settings that Swarm or Compose deploys, and that the managers would refuse. Each is replaced by the nearest setting that works,
-//! with a warning.
+//! Adjusts settings that Swarm or Compose accept but the managers would reject. Each is replaced by the
+//! closest valid setting, with a warning.
 
 use std::collections::HashSet;
 
@@ -32,7 +32,7 @@ pub(super) fn apply(model: &mut Model, findings: &mut Findings) {
     }
 }
 
-/// Returns the keys below `deploy` that were adjusted, and how.
+/// Clamps or clears out-of-range `deploy` settings. Returns the key and a warning for each adjustment.
 fn limits(service: &mut Service) -> Vec<(&'static str, String)> {
     let deploy = &mut service.deploy;
     let mut adjusted = Vec::new();
@@ -81,7 +81,7 @@ fn limits(service: &mut Service) -> Vec<(&'static str, String)> {
     adjusted
 }
 
-/// The dependencies that close a cycle, as pairs of a service and the one that it waits for.
+/// Returns the `depends_on` edges that close a cycle, as `(service, dependency)` pairs.
 fn cycles(model: &Model) -> Vec<(String, String)> {
     let dependencies = |name: &str| {
         model

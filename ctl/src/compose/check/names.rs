@@ -1,26 +1,26 @@
-//! Names: of the stack, of services together with the stack's, of secrets and configs, of images.
+//! Validates the names of stacks, services, secrets, configs and images.
 
 use crate::compose::finding::{Finding, Findings};
 use crate::compose::model::{Model, Owner};
 use crate::compose::source::Place;
 use crate::image;
 
-/// Longest full name of a service: it is a name in DNS.
+/// Maximum length of a service name including the stack prefix. The name is used as a DNS label.
 const SERVICE_NAME_MAX: usize = 63;
-/// Longest name of a secret or config, as Swarm has it.
+/// Maximum length of a secret or config name, as in Swarm.
 const CONTENT_NAME_MAX: usize = 64;
 
-/// Why a text cannot name a stack.
+/// The error for an invalid stack name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} cannot name a stack: expected letters, digits, _ and -, beginning and ending with a letter or digit"
 )]
 pub struct InvalidName(String);
 
-/// Whether a text can name a stack.
+/// Validates a stack name.
 ///
 /// # Errors
-/// It cannot, with what would be right.
+/// Fails if the name is too long or is not a valid DNS name. The message lists the allowed characters.
 pub fn check_stack_name(name: &str) -> Result<(), InvalidName> {
     if is_dns_name(name) && name.len() <= SERVICE_NAME_MAX {
         Ok(())
@@ -29,7 +29,7 @@ pub fn check_stack_name(name: &str) -> Result<(), InvalidName> {
     }
 }
 
-/// `[A-Za-z0-9]([-_]*[A-Za-z0-9])*`
+/// Returns whether `name` matches `[A-Za-z0-9]([-_]*[A-Za-z0-9])*`.
 fn is_dns_name(name: &str) -> bool {
     let edge = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
     edge(name.chars().next())

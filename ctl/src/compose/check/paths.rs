@@ -1,10 +1,10 @@
-//! Absolute paths that bind mounts name. They are the nodes' own, so the user is told which ones to provide; whether the nodes
-//! have them is looked at when the file is deployed.
+//! Warns about bind mount sources that must exist on every node that may run the service. Their existence is
+//! checked later, at deploy time.
 
 use crate::compose::finding::{Finding, Findings};
 use crate::compose::model::{Model, MountSource, Service};
 
-/// What every node with an Engine has.
+/// Paths that exist on every Docker host.
 const EVERYWHERE: &[&str] = &[
     "/",
     "/etc/hostname",
@@ -24,11 +24,11 @@ const EVERYWHERE: &[&str] = &[
     "/var/run",
     "/var/run/docker.sock",
 ];
-/// Folders that the kernel fills.
+/// Mount points of the kernel's virtual file systems.
 const KERNEL: &[&str] = &["/dev", "/proc", "/sys"];
 
 pub(super) fn check(model: &Model, findings: &mut Findings) {
-    // Who says where a service runs has thought of what is there.
+    // Assume that placement constraints select nodes that have the paths.
     let anywhere = |service: &&Service| service.deploy.constraints.is_empty();
     for (name, service) in model.services.iter().filter(|(_, service)| anywhere(service)) {
         for mount in &service.mounts {

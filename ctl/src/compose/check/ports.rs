@@ -1,4 +1,5 @@
-//! Published ports: each must be free, and lead to an address that the service has.
+//! Validates published ports: they must not conflict, and an ingress port needs a service address to forward
+//! to.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +9,10 @@ use crate::compose::finding::{Finding, Findings};
 use crate::compose::model::{At, Model, NetworkMode, Owner, Port, PortMode, Service};
 use crate::compose::source::Place;
 
-/// A service's name and one of its ports.
+/// A service name and one of its published ports.
 type Published<'a> = (&'a str, &'a At<Port>);
 
-/// Every port that cannot be listened on, and every pair that cannot both be.
+/// Reports unusable ingress ports and conflicts between published ports.
 pub(super) fn check(model: &Model, findings: &mut Findings) {
     let mut seen: BTreeMap<(u16, String), Vec<Published<'_>>> = BTreeMap::new();
     for (name, service) in &model.services {
@@ -40,7 +41,8 @@ pub(super) fn check(model: &Model, findings: &mut Findings) {
     }
 }
 
-/// Every node answers on an ingress port and leads callers to the service's address, which a dnsrr service lacks.
+/// Rejects the ingress ports of a `dnsrr` service. The routing mesh forwards to the service's virtual IP, and
+/// such a service has none.
 fn without_address(name: &str, service: &Service, findings: &mut Findings) {
     let Some(dnsrr) = service
         .deploy
@@ -61,7 +63,7 @@ fn without_address(name: &str, service: &Service, findings: &mut Findings) {
     }
 }
 
-/// Drops the ingress ports of services on the host's network or on none, as Compose does.
+/// Removes the ingress ports of services that use the `host` or `none` network, as Compose does.
 pub(super) fn drop_unreachable(model: &mut Model, findings: &mut Findings) {
     let modes: Vec<_> = model
         .services
@@ -86,7 +88,8 @@ pub(super) fn drop_unreachable(model: &mut Model, findings: &mut Findings) {
     }
 }
 
-/// What a service is on instead of networks of the cluster: by `network_mode:`, or as an external network of that name.
+/// Returns the service's `host` or `none` network mode, if any. It is set by `network_mode:` or by an
+/// external network of that name.
 fn apart(model: &Model, service: &Service) -> Option<(NetworkMode, Place)> {
     if let Some(mode) = &service.network_mode {
         return Some((mode.value, mode.place));
@@ -103,7 +106,8 @@ fn apart(model: &Model, service: &Service) -> Option<(NetworkMode, Place)> {
     })
 }
 
-/// Host ports of two services may still be on different nodes; the scheduler keeps them apart.
+/// Returns whether two entries with the same published port and protocol conflict. Host-mode ports of
+/// different services do not, because the scheduler places those tasks on different nodes.
 fn clash(name: &str, port: &At<Port>, other: &str, first: &At<Port>) -> bool {
     let same_address = share_an_address(port.value.host_ip, first.value.host_ip);
     let both_host = port.value.mode == PortMode::Host && first.value.mode == PortMode::Host;

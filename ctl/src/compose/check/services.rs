@@ -1,4 +1,5 @@
-//! What spans several keys of a service, or several services: references, modes, dependencies.
+//! Validates the rules that involve several keys or several services: references, mount targets, modes,
+//! limits and dependencies.
 
 use std::collections::BTreeMap;
 
@@ -9,11 +10,11 @@ use shoal_proto::service::RestartCondition;
 use crate::compose::finding::{Finding, Findings, Level, MAX_FINDINGS};
 use crate::compose::model::{At, Condition, ModeName, Model, MountSource, Need, Owner, Service};
 
-/// Replicas one service may have, as the managers have it.
+/// Maximum replicas per service. Mirrors the managers' limit.
 const REPLICAS_MAX: u64 = 100_000;
-/// Variables, and mounts, of one service, as the managers have it.
+/// Maximum number of environment variables, mounts or constraints per service. Mirrors the managers' limit.
 const LIST_MAX: usize = 1_000;
-/// Longest wait of any policy, as the managers have it: 365 days.
+/// Maximum duration in any policy (365 days). Mirrors the managers' limit.
 const WAIT_MAX_MS: u64 = 365 * 24 * 3_600 * 1_000;
 
 pub(super) fn check(model: &Model, findings: &mut Findings) {
@@ -48,14 +49,14 @@ pub(super) fn check(model: &Model, findings: &mut Findings) {
     }
 }
 
-/// A name that no object of a kind has.
+/// Returns the message for a reference to an undeclared object, with a suggestion.
 fn undefined<'a>(
     kind: &str,
     name: &str,
     known: impl Iterator<Item = &'a String>,
     findings: &Findings,
 ) -> String {
-    // Guessing what was meant costs more than saying that it is wrong.
+    // The error limit is reached, so skip the expensive search for a suggestion.
     if findings.is_full() {
         return format!("{name:?} is not declared under {kind}:");
     }
@@ -112,7 +113,7 @@ fn references(model: &Model, name: &str, service: &Service, findings: &mut Findi
     }
 }
 
-/// Two things at one path of the container.
+/// Reports mounts, secrets and configs that have the same target path in the container.
 fn targets(name: &str, service: &Service, findings: &mut Findings) {
     let mounts = service
         .mounts
@@ -207,7 +208,7 @@ fn mode(name: &str, service: &Service, findings: &mut Findings) {
     }
 }
 
-/// A job is not rolled.
+/// Rejects `update_config` and `rollback_config`, because jobs have no rolling updates.
 fn rules_of_a_job(name: &str, service: &Service, findings: &mut Findings) {
     let rules = [
         ("update_config", &service.deploy.update),
@@ -239,7 +240,7 @@ fn placement(name: &str, service: &Service, findings: &mut Findings) {
     }
 }
 
-/// Waits that no operator sits through.
+/// Rejects durations above `WAIT_MAX_MS`.
 fn waits(name: &str, service: &Service, findings: &mut Findings) {
     let deploy = &service.deploy;
     let update = deploy.update.as_ref().map(|at| &at.value);
@@ -280,7 +281,8 @@ fn waits(name: &str, service: &Service, findings: &mut Findings) {
     }
 }
 
-/// What is declared and made for nobody.
+/// Warns about networks and volumes that no service uses. Skipped if a service is inactive, because that
+/// service may use them.
 fn unused(model: &Model, findings: &mut Findings) {
     let services = || model.services.values();
     let default_used =
@@ -311,7 +313,7 @@ fn unused(model: &Model, findings: &mut Findings) {
     }
 }
 
-/// Lists that the managers do not take.
+/// Rejects lists with more than `LIST_MAX` entries.
 fn lists(name: &str, service: &Service, findings: &mut Findings) {
     let lists = [
         ("environment", service.environment.len()),
@@ -369,7 +371,7 @@ fn depends_on(model: &Model, name: &str, service: &Service, findings: &mut Findi
             (None, _) if dependency.value.need == Need::Optional => {
                 Finding::warning(key, format!("{other} is not there and not waited for"))
             }
-            // Swarm ignores `depends_on`, so its files name services of other stacks.
+            // Only warn: Swarm ignores `depends_on`, so Swarm files may refer to services of other stacks.
             (None, _) => {
                 let is_shown = findings.count(Level::Warning) < MAX_FINDINGS;
                 let near = hint(

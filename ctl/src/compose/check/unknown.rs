@@ -1,4 +1,4 @@
-//! Unknown keys, and the key that was probably meant.
+//! Builds the error for an unknown key, with a suggestion where possible.
 
 use crate::compose::finding::Finding;
 use crate::compose::keys;
@@ -6,7 +6,7 @@ use crate::compose::path::Path;
 use crate::compose::tree::Entry;
 use shoal_proto::nearest::nearest;
 
-/// The finding about a key that is not in the table.
+/// Returns the error for a key that is not in the key table. `siblings` are the valid keys at the same level.
 pub(super) fn finding(pattern: &str, siblings: &[&str], entry: &Entry, path: Path<'_>) -> Finding {
     let key = entry.key.as_str();
     let hint = if let Some(hint) = foreign(pattern, key) {
@@ -21,7 +21,7 @@ pub(super) fn finding(pattern: &str, siblings: &[&str], entry: &Entry, path: Pat
     Finding::error(path.to_string(), format!("unknown key {key}{hint}")).at(entry.place)
 }
 
-/// Files that were never Compose files, and the layout before `services:`.
+/// Returns a hint if a top-level key suggests a CI workflow or a Kubernetes manifest.
 fn foreign(pattern: &str, key: &str) -> Option<&'static str> {
     match (pattern, key) {
         ("", "on" | "jobs") => Some("this looks like a CI workflow, not a Compose file"),
@@ -30,14 +30,15 @@ fn foreign(pattern: &str, key: &str) -> Option<&'static str> {
     }
 }
 
-/// Whether a key is the `jobs:` of a CI workflow: those have steps, which no job of a Compose file has.
+/// Returns whether the entry is the `jobs:` of a CI workflow. Workflow jobs have `steps:`, and Compose jobs
+/// do not.
 pub(super) fn is_workflow(pattern: &str, entry: &Entry) -> bool {
     let jobs = entry.value.as_map().filter(|_| pattern == "jobs");
     let mut jobs = jobs.into_iter().flat_map(|jobs| &jobs.entries);
     jobs.any(|job| job.value.as_map().is_some_and(|job| job.get("steps").is_some()))
 }
 
-/// Where a key of this name is known: `replicas` under `deploy`.
+/// Returns the parent under which a misplaced key is valid, such as `deploy:` for `replicas`.
 fn elsewhere(pattern: &str, key: &str) -> Option<String> {
     let service = "services.*";
     let fits = |candidate: &str| candidate.rsplit_once('.').is_some_and(|(_, last)| last == key);

@@ -1,4 +1,4 @@
-//! Secrets and configs: what the stack makes of them, what its services use, and the bytes to upload.
+//! Converts secrets, configs and mounted local files into specs, service references and blobs to upload.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,11 +11,12 @@ use shoal_proto::stack::{ContentSpec, StackSpec};
 use super::{Names, WritableDirectory};
 use crate::compose::model::{At, Content, LocalFile, MountSource, Owner, Reference, Service};
 
-/// Longest name of a config.
+/// Maximum length of a config or secret name.
 const NAME_MAX: usize = 64;
 
 impl Names<'_> {
-    /// The contents the stack makes, and the names of those it expects to find.
+    /// Returns the specs of the stack's own secrets or configs, and the names of the external ones. Adds the
+    /// contents to `blobs`.
     pub(super) fn contents(
         &self,
         contents: &BTreeMap<String, Content>,
@@ -41,7 +42,8 @@ impl Names<'_> {
         (specs, external)
     }
 
-    /// Adds the files that mounts take along, each once.
+    /// Adds each mounted local file to the stack once: as a secret if only its owner may read it, otherwise
+    /// as a config.
     pub(super) fn local_files(&self, stack: &mut StackSpec, blobs: &mut BTreeMap<Digest, Vec<u8>>) {
         for (_, local) in self.model.services.values().flat_map(local_files) {
             let name = self.local_name(local);
@@ -80,7 +82,8 @@ impl Names<'_> {
         writable.collect()
     }
 
-    /// By the path as written, so that a change of the content is a new version of the same config.
+    /// Returns the config or secret name for a local file. The name depends only on the path as written, so
+    /// changed contents become a new version of the same object.
     fn local_name(&self, local: &LocalFile) -> String {
         let base = local.source.rsplit('/').next().unwrap_or_default();
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
@@ -92,7 +95,7 @@ impl Names<'_> {
         name
     }
 
-    /// The secrets a service names, and the files its mounts take along that their owner alone may read.
+    /// Returns a service's secret references, including mounted local files that only their owner may read.
     pub(super) fn secrets(&self, service: &Service) -> Vec<SecretUse> {
         let one = |reference: &At<Reference>| {
             let declared = self.model.secrets.get(&reference.value.source);
@@ -112,12 +115,12 @@ impl Names<'_> {
             file: seen(target, local),
         });
         let mut uses: Vec<SecretUse> = service.secrets.iter().map(one).chain(taken).collect();
-        // By name, so that another order in the file restarts nothing.
+        // Sort, so that reordering the entries in the Compose file does not restart the tasks.
         uses.sort_by(|a, b| (&a.name, &a.file.path).cmp(&(&b.name, &b.file.path)));
         uses
     }
 
-    /// The configs a service names, and the other files its mounts take along.
+    /// Returns a service's config references, including mounted local files that are not shipped as secrets.
     pub(super) fn configs(&self, service: &Service) -> Vec<ConfigUse> {
         let one = |reference: &At<Reference>| {
             let declared = self.model.configs.get(&reference.value.source);
@@ -147,7 +150,8 @@ impl Names<'_> {
     }
 }
 
-/// Files of this machine that a service mounts, with where it sees them. A mount inside a directory hides the files below it.
+/// Returns the local files that a service mounts, each with its path in the container. A nested mount hides
+/// the files of a directory at and below its target.
 fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> {
     let mounts = || service.mounts.iter().map(|mount| &mount.value);
     let references = || {
@@ -183,7 +187,7 @@ fn local_files(service: &Service) -> impl Iterator<Item = (String, &LocalFile)> 
     })
 }
 
-/// Where a task sees a file that was taken along, and what it may do with it.
+/// Returns the path, owner and mode of a shipped file in the container.
 fn seen(target: String, local: &LocalFile) -> FileTarget {
     let owner = local.owner.map(|(uid, gid)| (uid.to_string(), gid.to_string()));
     let (uid, gid) = owner.unwrap_or_default();

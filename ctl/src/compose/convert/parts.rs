@@ -1,4 +1,5 @@
-//! The parts of a service that need no names of the stack: variables, mode, ports, capabilities.
+//! Converts the service settings that do not depend on the stack name: mode, dependency conditions, ports and
+//! capabilities.
 
 use std::collections::BTreeSet;
 
@@ -59,7 +60,8 @@ pub(super) fn ports(service: &Service) -> (Vec<IngressPort>, Vec<HostPort>) {
     (ingress, host)
 }
 
-/// Upper case with `CAP_`, each once and in order; `ALL` stands alone, and what is added is not dropped.
+/// Normalises `cap_add` and `cap_drop` to sorted, unique, upper-case names with the `CAP_` prefix. `ALL`
+/// replaces the rest of its list. A capability in both lists is added.
 pub(super) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     let normal = |list: &[String]| {
         let names: BTreeSet<String> = list

@@ -1,9 +1,8 @@
-//! The part of the table that is about a service's `blkio_config:`.
+//! Key table entries for a service's `blkio_config:`.
 
 use super::Verdict;
 use super::Verdict::Honoured;
 
-/// Every key below it.
 pub(super) const KEYS: &[(&str, Verdict)] = &[
     ("services.*.blkio_config.device_read_bps", Honoured),
     ("services.*.blkio_config.device_read_bps[].path", Honoured),

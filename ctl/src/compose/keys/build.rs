@@ -1,4 +1,5 @@
-//! The part of the table that is about `build:`. The verdicts hold for `--build`; without it the section is passed over.
+//! Key table entries for a service's `build:`. They apply with `--build`; without that flag the section is
+//! ignored.
 
 use super::Verdict;
 use super::Verdict::{ByValue, Honoured};
@@ -6,7 +7,6 @@ use super::Verdict::{ByValue, Honoured};
 const NO_OPTION: Verdict =
     ByValue("passed over without --build, refused with it: `docker build` has no such option");
 
-/// Every key below `services.*.build`.
 pub(super) const KEYS: &[(&str, Verdict)] = &[
     ("services.*.build.additional_contexts", Honoured),
     ("services.*.build.args", Honoured),

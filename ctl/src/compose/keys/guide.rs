@@ -1,8 +1,8 @@
-//! The table as the operator's guide prints it.
+//! Generates the Compose key reference of the operator's guide.
 
 use super::{Verdict, all};
 
-/// The table as the operator's guide prints it.
+/// Renders the key table as a Markdown page.
 #[must_use]
 pub fn markdown() -> String {
     let mut out = String::from(

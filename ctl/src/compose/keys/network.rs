@@ -1,9 +1,8 @@
-//! The part of the table that is about `networks:` of the top level.
+//! Key table entries for the top-level `networks:`.
 
 use super::Verdict;
 use super::Verdict::{ByValue, Honoured, Warned};
 
-/// Every key below `networks`.
 pub(super) const KEYS: &[(&str, Verdict)] = &[
     ("networks.*", Honoured),
     ("networks.*.attachable", Honoured),

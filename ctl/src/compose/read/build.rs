@@ -1,4 +1,5 @@
-//! `build:` as options of `docker build`. Whether a file or a folder is there is left to that program, which says it well.
+//! Translates a service's `build:` section into `docker build` options. Paths are not checked here, because
+//! `docker build` reports missing files clearly.
 
 use std::collections::BTreeMap;
 use std::path::{Path as FilePath, PathBuf};
@@ -11,7 +12,7 @@ use crate::compose::path::Path;
 use crate::compose::source::Place;
 use crate::compose::tree::{Map, Node};
 
-/// Keys with one value, and the option that takes it.
+/// Scalar keys and their `docker build` options.
 const SINGLE: &[(&str, &str)] = &[
     ("target", "--target"),
     ("network", "--network"),
@@ -19,7 +20,7 @@ const SINGLE: &[(&str, &str)] = &[
     ("provenance", "--provenance"),
     ("sbom", "--sbom"),
 ];
-/// Keys with a list, and the option that is given once for each item.
+/// List keys and their `docker build` options, which are repeated for each item.
 const EACH: &[(&str, &str)] = &[
     ("cache_from", "--cache-from"),
     ("cache_to", "--cache-to"),
@@ -29,7 +30,7 @@ const EACH: &[(&str, &str)] = &[
     ("tags", "--tag"),
 ];
 
-/// Variables that `docker` and what it starts read themselves, by name and by how they begin.
+/// Environment variables that affect `docker` or its subprocesses, by exact name here and by prefix below.
 const OF_DOCKER: &[&str] = &[
     "PATH",
     "HOME",
@@ -42,7 +43,7 @@ const OF_DOCKER: &[&str] = &[
 ];
 const OF_DOCKER_BEGIN: &[&str] = &["DOCKER_", "BUILDX_", "BUILDKIT_", "LD_", "SSH_", "SSL_", "XDG_"];
 
-/// The `build:` of a service. `root` is the whole file, whose secrets a build may use.
+/// Reads a service's `build:` section. `root` is the whole file, for looking up secrets and other services.
 pub(super) fn read(reader: &mut Reader<'_>, root: &Map, service: &Node, path: Path<'_>) -> Option<Build> {
     let map = service.as_map()?;
     let entry = map.entry("build").filter(|entry| !entry.value.is_null())?;
@@ -94,8 +95,8 @@ pub(super) fn read(reader: &mut Reader<'_>, root: &Map, service: &Node, path: Pa
     })
 }
 
-/// What the image is built for, as written and as understood: `platforms:`, or without them the `platform:` of the
-/// service, on whose nodes it will run.
+/// Returns the target platforms, both as written and parsed. They come from `build.platforms`, or else from
+/// the service's `platform:`. If both are set, the list must contain the service's platform.
 fn platforms(
     reader: &mut Reader<'_>,
     service: &Section<'_, '_>,
@@ -112,7 +113,7 @@ fn platforms(
         }
     }
     let wanted = reader.text_at(service, "platform");
-    // One that is none is told where the service is read.
+    // An invalid `platform:` is reported when the service itself is read.
     let wanted = wanted.and_then(|name| Some((super::service::platform(&name.value).ok()?, name)));
     let Some((wanted, name)) = wanted.filter(|(wanted, _)| !platforms.contains(wanted)) else {
         return (names, platforms);
@@ -148,8 +149,11 @@ fn options(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> Vec<String> {
     out
 }
 
-/// `args:` by name, their values in the environment: other users of this machine see a program's words, and many an argument
-/// is a password.
+/// Returns the `--build-arg` options.
+///
+/// Values are passed through `environment`, because build arguments are often passwords and other local users
+/// can see a process's command line. A value goes on the command line only if its name would affect `docker`
+/// or is already in use with another value.
 fn arguments(
     reader: &mut Reader<'_>,
     s: &Section<'_, '_>,
@@ -166,7 +170,7 @@ fn arguments(
             Some(scalar) => Some(scalar.text.clone()),
             None => reader.variable(place, name),
         };
-        // Without a value, the one that the Dockerfile has counts.
+        // Without a value, the Dockerfile's default applies.
         let Some(value) = given else { continue };
         let is_taken = environment.get(name).is_some_and(|known| *known != value);
         if is_taken || is_of_docker(name) {
@@ -179,13 +183,13 @@ fn arguments(
     out
 }
 
-/// Whether `docker` itself, or what it starts, would take a variable for its own.
+/// Returns whether setting this environment variable could affect `docker` or its subprocesses.
 fn is_of_docker(name: &str) -> bool {
     let name = name.to_ascii_uppercase();
     OF_DOCKER.contains(&name.as_str()) || OF_DOCKER_BEGIN.iter().any(|begin| name.starts_with(begin))
 }
 
-/// Keys with names and values.
+/// Returns the options for labels, additional contexts, extra hosts and ulimits.
 fn pairs(
     reader: &mut Reader<'_>,
     root: &Map,
@@ -206,8 +210,9 @@ fn pairs(
     out
 }
 
-/// Further contexts: folders, addresses, and with `service:NAME` the image of another service. One that is built as well
-/// goes to `bases`: it has to be made first.
+/// Returns the options for `additional_contexts:`. A context is a directory, a URL, or `service:NAME` for
+/// another service's image. If that service is also built, it is added to `bases` instead, because it must be
+/// built first.
 fn contexts(
     reader: &mut Reader<'_>,
     root: &Map,
@@ -248,7 +253,7 @@ fn contexts(
     out
 }
 
-/// Secrets by the path of their file, or by the name of a variable: never by value.
+/// Returns the `--secret` options. They refer to a file path or a variable name and never contain the value.
 fn secrets(
     reader: &mut Reader<'_>,
     root: &Map,
@@ -292,12 +297,12 @@ fn secrets(
     out
 }
 
-/// A folder with its full path, an address as it is.
+/// Resolves a build context path against the project directory. URLs are returned unchanged.
 fn place_of(reader: &Reader<'_>, text: &str) -> String {
     if is_remote(text) {
         return text.to_owned();
     }
-    // Without the dots that say nothing.
+    // Collecting the components removes redundant `.` segments.
     let full: PathBuf = reader.full_path(text).components().collect();
     if full.as_os_str().is_empty() {
         ".".to_owned()

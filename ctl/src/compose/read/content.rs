@@ -1,4 +1,5 @@
-//! Secrets and configs of the top level, with their bytes: from a file, a variable, or the Compose file itself.
+//! Reads the top-level `secrets:` and `configs:`, and loads their contents from a file, an environment
+//! variable or an inline value.
 
 use std::sync::Arc;
 
@@ -14,7 +15,6 @@ use crate::compose::source::Place;
 use crate::compose::tree::Node;
 use crate::content_template;
 
-/// Which of the two it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Secret,
@@ -97,7 +97,7 @@ fn bytes(reader: &mut Reader<'_>, kind: Kind, place: Place, section: &Section<'_
         }
         (None, None, Some(content)) => (content.value.into_bytes().into(), content.place),
         (None, None, None) => {
-            // Refused keys say why themselves.
+            // The key check already reports these unsupported keys.
             let refused = ["content", "driver"]
                 .iter()
                 .any(|key| section.map.get(key).is_some());

@@ -1,4 +1,5 @@
-//! `deploy:` and the older keys that mean the same.
+//! Reads a service's `deploy:` section and the equivalent service-level keys, such as `scale`, `restart` and
+//! `mem_limit`.
 
 use shoal_proto::resources::Resources;
 use shoal_proto::service::{EndpointMode, RestartCondition, RestartPolicy};
@@ -8,10 +9,10 @@ use super::{Reader, Section, things};
 use crate::compose::finding::Finding;
 use crate::compose::model::{At, Deploy, ModeName};
 
-/// The Engine's, in microseconds.
+/// The Engine's default CFS scheduler period.
 const PERIOD_US: u64 = 100_000;
 
-/// Reads everything about number, place, resources and change of a service.
+/// Reads a service's scaling, placement, resource, restart and update settings.
 pub(super) fn read(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> Deploy {
     let mut deploy = match reader.section(service, "deploy") {
         Some(section) => section_of(reader, &section),
@@ -56,7 +57,7 @@ fn section_of(reader: &mut Reader<'_>, deploy: &Section<'_, '_>) -> Deploy {
     if let Some(resources) = reader.section(deploy, "resources") {
         out.limits = amounts(reader, &resources, "limits");
         out.reservations = amounts(reader, &resources, "reservations");
-        // Anything but a mapping was told just now.
+        // `amounts` has already reported a value that is not a mapping.
         if let Some((node, path)) = resources.at("reservations")
             && let Some(map) = node.as_map()
         {
@@ -116,7 +117,7 @@ fn amounts(reader: &mut Reader<'_>, resources: &Section<'_, '_>, key: &str) -> R
     }
 }
 
-/// Number of processes; -1 means no bound.
+/// Reads a process limit. Negative values, such as -1, mean unlimited and are returned as zero.
 fn pids(reader: &mut Reader<'_>, section: &Section<'_, '_>, key: &str) -> u64 {
     let read = |text: &str| match text.parse::<i64>() {
         Ok(number) => Ok(u64::try_from(number).unwrap_or(0)),
@@ -125,7 +126,7 @@ fn pids(reader: &mut Reader<'_>, section: &Section<'_, '_>, key: &str) -> u64 {
     reader.parsed(section, key, read).map_or(0, |at| at.value)
 }
 
-/// Swarm's files also know fractions: `1/4`.
+/// Parses a CPU count into billionths of a core. Accepts fractions such as `1/4`, as Swarm does.
 fn nano_cpus(text: &str) -> Result<u64, String> {
     let Some((above, below)) = text.split_once('/') else {
         return crate::values::nano_cpus(text).map_err(|error| error.to_string());
@@ -162,7 +163,7 @@ fn restart_policy(reader: &mut Reader<'_>, section: &Section<'_, '_>) -> Restart
     }
 }
 
-/// `restart:` in Docker's words.
+/// Converts the Docker-style `restart:` key into a restart policy.
 fn restart(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> Option<RestartPolicy> {
     let policy = |condition, max_attempts| RestartPolicy {
         condition,
@@ -184,7 +185,7 @@ fn restart(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> Option<Restart
             "{text:?} is not a restart policy; expected no, always, unless-stopped, on-failure or on-failure:N"
         )),
     };
-    // Swarm ignores the key, so files for Swarm contain any value.
+    // Only warn about an invalid value. Swarm ignores this key, so Swarm files may contain any value.
     let written = reader
         .text_at(service, "restart")
         .filter(|written| !written.value.is_empty())?;
@@ -218,7 +219,8 @@ fn scale(reader: &mut Reader<'_>, service: &Section<'_, '_>, deploy: &mut Deploy
     }
 }
 
-/// `cpus`, `cpu_quota`, `mem_limit`, `mem_reservation` and `pids_limit`, where `deploy.resources` does not say it already.
+/// Applies `cpus`, `cpu_quota`, `mem_limit`, `mem_reservation` and `pids_limit`. Values from
+/// `deploy.resources` take precedence.
 fn older_limits(reader: &mut Reader<'_>, service: &Section<'_, '_>, deploy: &mut Deploy) {
     let cpus = reader.parsed(service, "cpus", nano_cpus).map_or(0, |at| at.value);
     let share = quota(reader, service);
@@ -237,7 +239,7 @@ fn older_limits(reader: &mut Reader<'_>, service: &Section<'_, '_>, deploy: &mut
     }
 }
 
-/// `cpu_quota` of `cpu_period`, both in microseconds, as billionths of a core.
+/// Converts `cpu_quota` and `cpu_period`, both in microseconds, into billionths of a core.
 fn quota(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> u64 {
     let period = reader.parsed(service, "cpu_period", |text| match text.parse::<u64>() {
         Ok(0) => Ok(PERIOD_US),

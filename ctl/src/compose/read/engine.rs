@@ -1,11 +1,12 @@
-//! Keys of a service that are for the Engine alone: spaces of the host, control groups, shares, limits of input and output.
+//! Reads the service keys that are passed through to the Engine: namespace modes, cgroup settings, CPU shares
+//! and block I/O limits.
 
 use shoal_proto::engine::{self, BlockIo, DeviceRate, EngineOptions, IpcMode, Space};
 
 use super::{Reader, Section};
 use crate::compose::model::Service;
 
-/// Tasks of two services, or two containers, may be on different nodes.
+/// Error text for `service:` and `container:` namespace modes, which cannot work across nodes.
 const OF_ANOTHER: &str = "shares something of another container, which may be on another node";
 
 pub(super) fn read(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> EngineOptions {
@@ -42,7 +43,7 @@ pub(super) fn read(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> EngineOption
     }
 }
 
-/// What does not go together, at the key that is in the way.
+/// Reports incompatible Engine options at the conflicting key.
 pub(super) fn check(reader: &mut Reader<'_>, s: &Section<'_, '_>, service: &Service) {
     let memory_bytes = service.deploy.limits.memory_bytes;
     let Some((key, why)) = service.engine.conflict(service.hostname.as_deref(), memory_bytes) else {
@@ -100,7 +101,7 @@ fn number(text: &str) -> Result<u32, String> {
     text.parse().map_err(|_| format!("{text:?} is not a number"))
 }
 
-/// Memory and swap in bytes; -1 means as much swap as there is.
+/// Parses `memswap_limit`, the total of memory and swap in bytes. -1 means unlimited swap.
 fn swap(text: &str) -> Result<i64, String> {
     if text == "-1" {
         return Ok(-1);
@@ -145,7 +146,7 @@ fn block_io(reader: &mut Reader<'_>, s: &Section<'_, '_>) -> BlockIo {
     }
 }
 
-/// `[{path: /dev/sda, rate: 1m}]`
+/// Reads a list of per-device limits, such as `[{path: /dev/sda, rate: 1m}]`.
 fn rates(
     reader: &mut Reader<'_>,
     io: &Section<'_, '_>,

@@ -1,5 +1,5 @@
-//! `environment:`, `env_file:` and `label_file:`. Files come first, later ones win, and what the service says itself wins
-//! over all. Values keep the characters of the file.
+//! Reads `environment:`, `env_file:` and `label_file:`. Later files override earlier ones, and inline values
+//! override all files. Values keep their original text, without YAML type conversion.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
@@ -14,16 +14,17 @@ use crate::compose::source::{FileId, MAX_FILE_BYTES, Place, Sources};
 use crate::compose::tree::{Node, Scalar, Style};
 use crate::compose::unset::UnsetUse;
 
-/// Files with variables that were read already: many services may name the same one.
+/// A cache of environment files, which many services may share.
 #[derive(Default)]
 pub struct EnvFiles {
-    /// By path, with why there is none.
+    /// The loaded file or the read error, by path.
     texts: HashMap<PathBuf, Result<FileId, String>>,
-    /// By file, whether it is raw, and the file whose variables it may use.
+    /// Parsed entries, keyed by the environment file, the `raw` flag, and the Compose file that provides the
+    /// variables.
     lines: HashMap<(FileId, bool, FileId), Rc<[Variable]>>,
-    /// Lines that services took, all together.
+    /// Total number of entries used by all services, for enforcing `MAX_VALUES`.
     taken: usize,
-    /// Values in these files that use a variable that is not set.
+    /// References to unset variables in these files.
     pub unset: Vec<UnsetUse>,
 }
 
@@ -37,7 +38,7 @@ impl EnvFiles {
     }
 }
 
-/// The variables of a service; none removes one of the image's.
+/// Returns a service's environment. A value of `None` unsets the image's variable.
 pub(super) fn variables(
     reader: &mut Reader<'_>,
     service: &Section<'_, '_>,
@@ -66,7 +67,7 @@ pub(super) fn variables(
     out
 }
 
-/// What stands under `environment:` itself.
+/// Reads the inline `environment:` of a service or hook.
 pub(super) fn own(reader: &mut Reader<'_>, of: &Section<'_, '_>) -> BTreeMap<String, Option<String>> {
     let mut out = BTreeMap::new();
     let Some(section) = reader.section(of, "environment") else {
@@ -107,7 +108,8 @@ fn variable(reader: &mut Reader<'_>, name: &str, node: &Node, path: Path<'_>) ->
     Some(reader.variable(node.place, name))
 }
 
-/// Whether a YAML reader that knows numbers and dates would give something else than the text.
+/// Returns whether a typed YAML parser would change this unquoted scalar, by reading it as an octal,
+/// hexadecimal or binary number, a float or a date.
 fn reads_differently(scalar: &Scalar) -> bool {
     let text = scalar.text.as_str();
     if scalar.style == Style::Text
@@ -134,7 +136,7 @@ fn is_date(text: &str) -> bool {
         })
 }
 
-/// The labels of `label_file:`.
+/// Reads the labels from `label_file:`.
 pub(super) fn labels(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> BTreeMap<String, String> {
     let variables = files(reader, service, "label_file");
     variables
@@ -143,7 +145,7 @@ pub(super) fn labels(reader: &mut Reader<'_>, service: &Section<'_, '_>) -> BTre
         .collect()
 }
 
-/// The lines of all files a key names, first to last.
+/// Returns the entries of all files listed under `key`, in order.
 fn files(reader: &mut Reader<'_>, service: &Section<'_, '_>, key: &str) -> Vec<Variable> {
     let mut out = Vec::new();
     let items = reader.items(service, key);

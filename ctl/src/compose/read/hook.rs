@@ -1,4 +1,4 @@
-//! `post_start:` and `pre_stop:`: commands in a task's container at two turns of its life.
+//! Reads the lifecycle hooks `post_start:` and `pre_stop:`, which run commands in a task's container.
 
 use shoal_proto::hook::{Hook, Hooks};
 

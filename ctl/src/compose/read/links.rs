@@ -1,5 +1,5 @@
-//! `links:`. Services of one network find each other without them, so a plain link only says which one starts first; one
-//! with another name gives the linked service that name on the networks both are on.
+//! Reads `links:`. Services on a shared network resolve each other without links, so a plain link only sets
+//! the start order. A `service:alias` link also adds the alias on every network that both services use.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use super::{Reader, Section};
 use crate::compose::model::{At, Attachment, Condition, Dependency, Model, Need, Service};
 use crate::compose::source::Place;
 
-/// The network of services that name none.
+/// The network for services without a `networks:` key.
 const DEFAULT_NETWORK: &str = "default";
 
-/// Gives linked services the names by which others call them.
+/// Converts each link into a dependency and network aliases.
 pub(super) fn apply(reader: &mut Reader<'_>, root: &Section<'_, '_>, model: &mut Model) {
     let Some(services) = reader.section(root, "services") else {
         return;
@@ -48,7 +48,8 @@ pub(super) fn apply(reader: &mut Reader<'_>, root: &Section<'_, '_>, model: &mut
     }
 }
 
-/// A linked service starts first, unless the file says more about that, or that one waits for this one.
+/// Adds an optional dependency of `from` on `name`, unless one is already declared or it would create a
+/// cycle.
 fn start_first(model: &mut Model, from: &str, name: &str, place: Place) {
     if !model.services.contains_key(name) || waits_for(model, name, from) {
         return;
@@ -64,7 +65,7 @@ fn start_first(model: &mut Model, from: &str, name: &str, place: Place) {
     }
 }
 
-/// Whether a service waits for another one, perhaps by way of others.
+/// Returns whether `name` depends on `other`, directly or transitively.
 fn waits_for(model: &Model, name: &str, other: &str) -> bool {
     let (mut open, mut seen) = (vec![name], BTreeSet::new());
     while let Some(name) = open.pop() {
@@ -78,10 +79,11 @@ fn waits_for(model: &Model, name: &str, other: &str) -> bool {
     false
 }
 
-/// The alias on all networks both are on; returns their names.
+/// Adds `alias` to the service `name` on every network that it shares with `from`. Returns the network names,
+/// formatted for a message.
 fn give(model: &mut Model, from: &str, name: &str, alias: &str) -> Result<String, String> {
     let Some(own) = model.services.get(from).map(networks) else {
-        // A service that is left out links nothing.
+        // Links of an inactive service have no effect.
         return Ok("no network".to_owned());
     };
     let Some(linked) = model.services.get_mut(name) else {

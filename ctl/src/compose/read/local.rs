@@ -1,5 +1,8 @@
-//! Bind mounts whose source is on this machine. The nodes do not have it, so each file is shipped as a config, or as a secret
-//! if only its owner may read it. Paths that begin with `/` are the nodes' own.
+//! Reads bind mounts with a relative or `~` source, which is on the machine that runs the CLI. Absolute
+//! sources are paths on the nodes and are not handled here.
+//!
+//! The nodes do not have these files, so each one is shipped as a config, or as a secret if only its owner
+//! may read it.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;
@@ -15,15 +18,18 @@ use crate::compose::path::Path;
 use crate::compose::project::same_file;
 use crate::compose::source::Place;
 
-/// Bits of a file's mode that a task sees: readable, and executable where it was.
+/// A file shipped as a config is readable by all, and executable by all if the local file has any execute
+/// bit.
 const READABLE: u32 = 0o444;
 const EXECUTABLE: u32 = 0o111;
-/// Most files and subdirectories in a shipped directory. Each file is an object of the deploy and a mount of the container.
+/// Maximum number of files and subdirectories in a shipped directory. Each file becomes an object in the
+/// deploy and a mount in the container.
 const DIRECTORY_ENTRIES_MAX: usize = 200;
-/// Most bytes in a shipped directory.
+/// Maximum total size of a shipped directory.
 const DIRECTORY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// The file or directory behind a relative source, which is mounted at `target`.
+/// Loads the local file or directory `source` for a mount at `target`. Warns if the mount is not read-only,
+/// because the shipped copy always is.
 pub(super) fn read(
     reader: &mut Reader<'_>,
     (place, path): (Place, Path<'_>),
@@ -65,7 +71,7 @@ pub(super) fn read(
     shipped.ok()
 }
 
-/// How to replace a mount of this machine's `source` with a named volume.
+/// Returns advice on replacing the local mount `source` with a named volume.
 pub(in crate::compose) fn volume_advice(source: &str, target: &str) -> String {
     let last = source
         .split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_'))
@@ -102,7 +108,8 @@ fn directory(reader: &mut Reader<'_>, source: &str, read_only: bool) -> Result<L
     })
 }
 
-/// The relative paths of the files below `root`, which is canonical. Symlinks are followed as long as they stay below it.
+/// Lists the files under `root` as relative paths. `root` must be canonical. Symlinks are followed, and one
+/// that leads outside `root` is an error.
 fn list_files(root: &FilePath) -> Result<Vec<String>, String> {
     let (mut files, mut directories, mut entries) = (Vec::new(), vec![String::new()], 0);
     while let Some(prefix) = directories.pop() {
@@ -140,7 +147,7 @@ fn take_along(reader: &mut Reader<'_>, source: &str) -> Result<LocalFile, String
         Unreadable::Failed(error) => failed(error),
     })?;
     let about = std::fs::metadata(&full).map_err(failed)?;
-    // A secret is never empty, and nothing is no secret.
+    // Secrets cannot be empty, so an empty file is always shipped as a config.
     let (mode, owner) = private(&about)
         .filter(|_| !bytes.is_empty())
         .map_or((READABLE | executable(&about), None), |(mode, owner)| {
@@ -159,8 +166,8 @@ fn take_along(reader: &mut Reader<'_>, source: &str) -> Result<LocalFile, String
     })
 }
 
-/// Mode, user and group of a file that nobody but its owner may read. That others may not where its group may is often
-/// no more than the umask of whoever checked it out.
+/// Returns `(mode, (uid, gid))` if only the file's owner may read it. A group-readable file does not count as
+/// private, because that mode often results from the umask at checkout.
 #[cfg(unix)]
 fn private(about: &Metadata) -> Option<(u32, (u32, u32))> {
     use std::os::unix::fs::MetadataExt as _;
@@ -178,13 +185,13 @@ fn executable(about: &Metadata) -> u32 {
     }
 }
 
-/// Elsewhere files do not say who may read them.
+/// Other platforms have no Unix permission bits, so no file counts as private.
 #[cfg(not(unix))]
 fn private(_about: &Metadata) -> Option<(u32, (u32, u32))> {
     None
 }
 
-/// Elsewhere files do not say whether they can be run.
+/// Other platforms have no execute bit, so every file is marked executable.
 #[cfg(not(unix))]
 fn executable(_about: &Metadata) -> u32 {
     EXECUTABLE

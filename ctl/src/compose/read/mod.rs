@@ -1,5 +1,10 @@
-//! A merged tree → the model. Each key is read by the one function that knows its type; what has the wrong type becomes
-//! a finding and counts as absent, so that all of them are found in one run.
+//! Reads the merged YAML tree into the typed model.
+//!
+//! `Reader` provides typed accessors for strings, numbers, durations, lists and mappings, and the submodules
+//! use them to read one group of keys each. An accessor reports an invalid value as a finding and then treats
+//! it as absent, so reading never stops early and one run reports every error.
+//!
+//! Unknown keys are ignored here, because `check` reports them.
 
 mod build;
 mod content;
@@ -39,29 +44,29 @@ pub use super::bounded::Files;
 pub use environment::EnvFiles;
 pub(super) use local::volume_advice;
 
-/// What reading needs beside the tree.
+/// The shared state for reading a tree, with typed accessors that report invalid values.
 pub struct Reader<'a> {
-    /// Where findings go.
+    /// Collects errors and warnings.
     pub findings: &'a mut Findings,
-    /// Where the texts of environment files go.
+    /// The loaded source files. Environment files are added as they are read.
     pub sources: &'a mut Sources,
-    /// The caller's variables.
+    /// The top-level project's variables.
     pub lookup: Lookup<'a>,
-    /// Variables by the file in which they are asked for; the caller's for what stands in none.
+    /// The variables in scope for each Compose file. Files without an entry use `lookup`.
     pub scopes: &'a Scopes,
-    /// Files with any content that were read already.
+    /// Cache of the files read for secrets, configs and mounts.
     pub files: Files,
-    /// Files with variables that were read already.
+    /// Cache of environment files.
     pub env_files: EnvFiles,
-    /// Relative paths begin here.
+    /// The base directory for relative paths.
     pub base: &'a FilePath,
-    /// Where images come from.
+    /// Whether images will be built.
     pub images: Images,
-    /// Profiles that are active; `*` stands for all.
+    /// The active profiles; `*` activates all.
     pub profiles: &'a [String],
 }
 
-/// Reads a whole tree.
+/// Reads the model from a merged tree.
 pub fn model(tree: &Node, reader: &mut Reader<'_>) -> Model {
     let Some(map) = tree.as_map() else {
         let message = format!("expected a mapping with services:, found {}", tree.shape());
@@ -109,7 +114,7 @@ pub fn model(tree: &Node, reader: &mut Reader<'_>) -> Model {
     model
 }
 
-/// What makes the images of a file's services, by their names in the file; nothing when images are not built.
+/// Reads the `build:` sections, by service key. Returns an empty map if building is disabled.
 pub fn builds(tree: &Node, reader: &mut Reader<'_>) -> BTreeMap<String, Build> {
     let mut out = BTreeMap::new();
     let Some(map) = tree.as_map().filter(|_| reader.images == Images::Built) else {
@@ -127,7 +132,7 @@ pub fn builds(tree: &Node, reader: &mut Reader<'_>) -> BTreeMap<String, Build> {
     out
 }
 
-/// `x-shoal: {on_failure: rollback}` of the whole stack.
+/// Reads the top-level `x-shoal.on_failure`.
 fn on_failure(reader: &mut Reader<'_>, root: &Section<'_, '_>) -> Option<OnFailure> {
     let ours = reader.section(root, "x-shoal")?;
     let action = reader.parsed(&ours, "on_failure", |text| match text {
@@ -138,7 +143,7 @@ fn on_failure(reader: &mut Reader<'_>, root: &Section<'_, '_>) -> Option<OnFailu
     action.map(|at| at.value)
 }
 
-/// Whether a service with these profiles is deployed.
+/// Returns whether the `active` profiles enable a service that has `profiles`.
 pub(super) fn is_active(profiles: &[String], active: &[String]) -> bool {
     profiles.is_empty()
         || active
@@ -157,7 +162,7 @@ fn leave_out_inactive(model: &mut Model, active: &[String]) {
     }
 }
 
-/// Calls `each` for every key of a mapping of the top level.
+/// Calls `each` for every entry of the top-level mapping `key`.
 fn for_each(
     reader: &mut Reader<'_>,
     root: &Section<'_, '_>,
@@ -183,23 +188,24 @@ fn for_each(
     }
 }
 
-/// A mapping and its path.
+/// A YAML mapping with its key path.
 pub struct Section<'t, 'p> {
-    /// The mapping.
+    /// The mapping's entries.
     pub map: &'t Map,
-    /// Its path.
+    /// The key path, for diagnostics.
     pub path: Path<'p>,
 }
 
 impl<'t> Section<'t, '_> {
-    /// The value of a key, null included, with its path.
+    /// Returns the value and path of `key`, even if the value is null.
     pub fn at<'s>(&'s self, key: &'s str) -> Option<(&'t Node, Path<'s>)> {
         self.map.get(key).map(|node| (node, self.path.key(key)))
     }
 }
 
 impl Reader<'_> {
-    /// The value of a variable, for what stands at a place: an included file may know more than the others.
+    /// Looks up a variable in the scope of the file that contains `place`. An included file may have
+    /// additional variables.
     #[must_use]
     pub fn variable(&self, place: Place, name: &str) -> Option<String> {
         match self.scopes.get(&place.file) {
@@ -208,7 +214,8 @@ impl Reader<'_> {
         }
     }
 
-    /// A path as the user meant it: `~` is the caller's home, and what is relative begins at the project's folder.
+    /// Resolves a path from a Compose file: expands `~` to the caller's home directory, and joins relative
+    /// paths to the project directory.
     #[must_use]
     pub fn full_path(&self, path: &str) -> PathBuf {
         match path.strip_prefix('~').zip((self.lookup)("HOME")) {
@@ -217,7 +224,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A finding about a value of the wrong type.
+    /// Reports a value of the wrong type.
     pub fn wrong(&mut self, node: &Node, path: Path<'_>, expected: &str) {
         let message = match node.as_scalar() {
             Some(scalar) => format!("{} is not {expected}", shown(scalar)),
@@ -226,31 +233,31 @@ impl Reader<'_> {
         self.error(node.place, path, message);
     }
 
-    /// An error at a place.
+    /// Reports an error.
     pub fn error(&mut self, place: Place, path: Path<'_>, message: impl Into<String>) {
         self.findings
             .push(Finding::error(path.to_string(), message).at(place));
     }
 
-    /// A warning at a place.
+    /// Reports a warning.
     pub fn warning(&mut self, place: Place, path: Path<'_>, message: impl Into<String>) {
         self.findings
             .push(Finding::warning(path.to_string(), message).at(place));
     }
 
-    /// A mapping; null counts as absent.
+    /// Reads the mapping at `key`. Null is treated as absent.
     pub fn section<'t, 's>(&mut self, of: &'s Section<'t, '_>, key: &'s str) -> Option<Section<'t, 's>> {
         let (node, path) = of.at(key).filter(|(node, _)| !node.is_null())?;
         self.as_section(node, path)
     }
 
-    /// As [`Reader::section`], for a key that is at hand already.
+    /// Like [`Reader::section`], but takes the entry instead of looking it up.
     pub fn below<'t, 's>(&mut self, of: &'s Section<'t, '_>, entry: &'t Entry) -> Option<Section<'t, 's>> {
         let node = Some(&entry.value).filter(|node| !node.is_null())?;
         self.as_section(node, of.path.key(&entry.key))
     }
 
-    /// A value as a mapping.
+    /// Returns `node` as a section, or reports that it is not a mapping.
     pub fn as_section<'t, 's>(&mut self, node: &'t Node, path: Path<'s>) -> Option<Section<'t, 's>> {
         match node.as_map() {
             Some(map) => Some(Section { map, path }),
@@ -261,7 +268,8 @@ impl Reader<'_> {
         }
     }
 
-    /// A single value turned into something by `read`, whose error says what would be right.
+    /// Parses the scalar at `key` with `read`. A parse error is reported as the finding's message, so it
+    /// should state the expected format.
     pub fn parsed<T, E: Display>(
         &mut self,
         of: &Section<'_, '_>,
@@ -272,7 +280,8 @@ impl Reader<'_> {
         self.value(node, path, read)
     }
 
-    /// As [`Reader::parsed`], for a value that is at hand already. An empty text that `read` refuses counts as unset.
+    /// Like [`Reader::parsed`], but takes the node instead of looking it up. An empty string that `read`
+    /// rejects is treated as absent.
     pub fn value<T, E: Display>(
         &mut self,
         node: &Node,
@@ -291,7 +300,7 @@ impl Reader<'_> {
                 value,
                 place: node.place,
             }),
-            // As of `${NAME:-}`.
+            // Empty strings typically come from `${NAME:-}`.
             Err(_) if scalar.text.is_empty() => None,
             Err(error) => {
                 let message = match &scalar.template {
@@ -304,17 +313,17 @@ impl Reader<'_> {
         }
     }
 
-    /// A text and its place.
+    /// Reads a string with its location.
     pub fn text_at(&mut self, of: &Section<'_, '_>, key: &str) -> Option<At<String>> {
         self.parsed(of, key, |text| Ok::<_, String>(text.to_owned()))
     }
 
-    /// A text.
+    /// Reads a string.
     pub fn text(&mut self, of: &Section<'_, '_>, key: &str) -> Option<String> {
         self.text_at(of, key).map(|at| at.value)
     }
 
-    /// On or off.
+    /// Reads a boolean. Also accepts the YAML 1.1 forms, such as `yes` and `off`.
     pub fn flag(&mut self, of: &Section<'_, '_>, key: &str) -> Option<bool> {
         self.parsed(of, key, |text| match text.to_ascii_lowercase().as_str() {
             "true" | "yes" | "y" | "on" => Ok(true),
@@ -324,7 +333,7 @@ impl Reader<'_> {
         .map(|at| at.value)
     }
 
-    /// A whole number and its place.
+    /// Reads an integer with its location.
     pub fn number_at<T: FromStr>(&mut self, of: &Section<'_, '_>, key: &str) -> Option<At<T>> {
         self.parsed(of, key, |text| {
             text.parse()
@@ -332,23 +341,23 @@ impl Reader<'_> {
         })
     }
 
-    /// A whole number.
+    /// Reads an integer.
     pub fn number<T: FromStr>(&mut self, of: &Section<'_, '_>, key: &str) -> Option<T> {
         self.number_at(of, key).map(|at| at.value)
     }
 
-    /// A duration in milliseconds.
+    /// Reads a duration, in milliseconds.
     pub fn duration_ms(&mut self, of: &Section<'_, '_>, key: &str) -> Option<u64> {
         self.parsed(of, key, crate::values::duration_ms)
             .map(|at| at.value)
     }
 
-    /// A size in bytes.
+    /// Reads a size, in bytes.
     pub fn bytes(&mut self, of: &Section<'_, '_>, key: &str) -> Option<u64> {
         self.parsed(of, key, crate::values::bytes).map(|at| at.value)
     }
 
-    /// The items of a list with their places; null and absent are an empty one.
+    /// Returns the items of the list at `key`. A null or absent value is an empty list.
     pub fn items<'t>(&mut self, of: &Section<'t, '_>, key: &str) -> &'t [Node] {
         let Some((node, path)) = of.at(key) else {
             return &[];
@@ -367,13 +376,13 @@ impl Reader<'_> {
         }
     }
 
-    /// A list of single values with their places.
+    /// Reads a list of strings with their locations.
     pub fn texts_at(&mut self, of: &Section<'_, '_>, key: &str) -> Vec<At<String>> {
         of.at(key)
             .map_or_else(Vec::new, |(node, path)| self.texts_in(node, path))
     }
 
-    /// As [`Reader::texts_at`], for a list that is at hand already.
+    /// Like [`Reader::texts_at`], but takes the node instead of looking it up.
     pub fn texts_in(&mut self, node: &Node, path: Path<'_>) -> Vec<At<String>> {
         let items = self.list(node, path);
         let mut texts = Vec::with_capacity(items.len());
@@ -389,12 +398,12 @@ impl Reader<'_> {
         texts
     }
 
-    /// A list of single values.
+    /// Reads a list of strings.
     pub fn texts(&mut self, of: &Section<'_, '_>, key: &str) -> Vec<String> {
         self.texts_at(of, key).into_iter().map(|at| at.value).collect()
     }
 
-    /// A mapping of single values; a missing value is an empty text.
+    /// Reads a mapping of strings. Null values become empty strings.
     pub fn text_map(&mut self, of: &Section<'_, '_>, key: &str) -> BTreeMap<String, String> {
         let Some(section) = self.section(of, key) else {
             return BTreeMap::new();
@@ -414,9 +423,10 @@ impl Reader<'_> {
         out
     }
 
-    /// Mode bits. As for Docker, a plain number without a leading zero is decimal, and everything else is octal.
+    /// Reads permission bits. As in Docker, an unquoted number without a leading zero is decimal, and any
+    /// other value is octal.
     pub fn file_mode(&mut self, of: &Section<'_, '_>, key: &str) -> Option<u32> {
-        /// Modes that are far more often meant as octal.
+        /// Common modes. Written in decimal, they are almost certainly missing the leading zero.
         const USUAL: [u32; 14] = [
             400, 440, 444, 500, 550, 555, 600, 640, 644, 660, 700, 755, 777, 1777,
         ];
@@ -443,7 +453,7 @@ impl Reader<'_> {
     }
 }
 
-/// A value as the user wrote it and as it became.
+/// Formats a scalar for an error message, with its original template if it was interpolated.
 fn shown(scalar: &Scalar) -> String {
     match &scalar.template {
         Some(template) => format!("{:?} (from {template})", scalar.text),

@@ -1,4 +1,4 @@
-//! `volumes:` in both forms, and `tmpfs:`.
+//! Reads a service's `volumes:`, in short and long syntax, and its `tmpfs:`.
 
 use shoal_proto::container::Recursion;
 
@@ -8,7 +8,8 @@ use crate::compose::path::Path;
 use crate::compose::short::{self, ShortMount};
 use crate::compose::tree::Node;
 
-/// Of `:z` and `:Z`: the Engine cannot do it for a mount that must not make its source.
+/// Warning for the `:z` and `:Z` options. The Engine cannot relabel a bind mount that must not create its
+/// source.
 const NOT_LABELLED: &str = "labels of SELinux are not changed; where it enforces, give the path on the nodes the type \
                             container_file_t";
 
@@ -77,7 +78,8 @@ fn from_short(reader: &mut Reader<'_>, item: &Node, path: Path<'_>, short: Short
     let source = match short.source {
         Some(source) if is_path(&source) => {
             if source.starts_with('/') {
-                // Volumes, and files that are taken along, have the right ones.
+                // Warn only for paths on the node. Volumes and shipped files already have the correct SELinux
+                // labels.
                 if relabel {
                     reader.warning(item.place, path, NOT_LABELLED);
                 }
@@ -262,7 +264,7 @@ fn memory(
     })
 }
 
-/// `/run:size=64m,mode=1777`
+/// Parses a `tmpfs:` item such as `/run:size=64m,mode=1777`.
 fn tmpfs(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Mount> {
     let Some(scalar) = item.as_scalar() else {
         reader.wrong(item, path, "a path with options");
@@ -288,7 +290,7 @@ fn tmpfs(reader: &mut Reader<'_>, item: &Node, path: Path<'_>) -> Option<Mount> 
                 read_only = true;
                 Ok(())
             }
-            // What the Engine does in any case.
+            // These are the Engine's defaults.
             "defaults" | "rw" | "noexec" | "nosuid" | "nodev" => Ok(()),
             "exec" | "suid" | "dev" | "atime" | "noatime" | "nodiratime" | "relatime" | "strictatime"
             | "sync" | "async" => {

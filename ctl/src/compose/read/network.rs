@@ -1,4 +1,4 @@
-//! Networks and volumes of the top level.
+//! Reads the top-level `networks:` and `volumes:`.
 
 use shoal_proto::network::{ENCRYPTED_OPTION, OPTION_MTU, is_yes};
 
@@ -67,11 +67,12 @@ pub(super) fn read(reader: &mut Reader<'_>, place: Place, node: &Node, path: Pat
     network
 }
 
-/// Where IPv6 addresses are from.
+/// Warning for an IPv6 subnet in `ipam.config`.
 const IPV6_SUBNET: &str = "is ignored: IPv6 addresses come from the cluster's own fd…/96, with \
                            enable_ipv6: true";
 
-/// Every network is a bridge on each node, which takes options of a bridge only.
+/// Warns about overlay driver options that have no effect. Every network is implemented as a bridge on each
+/// node, so only bridge options can be passed on.
 fn options_of_an_overlay(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &Network) {
     let Some(options) = reader.section(section, "driver_opts") else {
         return;
@@ -90,7 +91,7 @@ fn options_of_an_overlay(reader: &mut Reader<'_>, section: &Section<'_, '_>, net
     }
 }
 
-/// Another word for the driver's option, which the file may not contradict.
+/// Reads `encrypted:`, a shorthand for `driver_opts.encrypted`. It is an error if the two disagree.
 fn encrypted(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &mut Network) {
     let Some(entry) = section.map.entries.iter().find(|entry| entry.key == "encrypted") else {
         return;
@@ -109,7 +110,7 @@ fn encrypted(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &mut N
     }
 }
 
-/// Nothing of ours goes without IPv4 addresses: the IPv6 ones lie beside them.
+/// Warns about `enable_ipv4: false`. Every network has IPv4 addresses, and IPv6 is only added to them.
 fn ipv4(reader: &mut Reader<'_>, section: &Section<'_, '_>) {
     let Some(entry) = section
         .map
@@ -170,7 +171,7 @@ fn ipam(reader: &mut Reader<'_>, section: &Section<'_, '_>, network: &mut Networ
     }
 }
 
-/// `10.1.0.0/24`
+/// Validates a subnet in CIDR notation, such as `10.1.0.0/24`.
 fn subnet(text: &str) -> Result<String, String> {
     let bad = || format!("{text:?} is not a subnet; expected one such as 10.1.0.0/24");
     let (address, bits) = text.split_once('/').ok_or_else(bad)?;
@@ -205,7 +206,8 @@ pub(super) fn read_volume(reader: &mut Reader<'_>, place: Place, node: &Node, pa
     volume
 }
 
-/// Whether the stack makes an object, and the name it is given. `conflicts` are the keys that only the maker may set.
+/// Reads an object's `external:` and `name:`. `conflicts` lists the keys that have no effect on an external
+/// object and produce a warning.
 pub(super) fn owner(
     reader: &mut Reader<'_>,
     section: &Section<'_, '_>,
