@@ -1,5 +1,18 @@
-//! The loop of one membership: what comes from the managers and from the Engine goes in, one decision is made for all of
-//! it, and what follows goes out. It holds the state and no socket.
+//! The agent's event loop, which runs for as long as the node is a member of one cluster.
+//!
+//! The loop owns the node's task state and does no socket I/O itself. Each iteration drains a batch of
+//! inputs, runs one reconcile pass over the whole state, and hands the results to other tokio tasks:
+//!
+//! ```text
+//! session   (manager commands)    --+                  +--> executor (container jobs)
+//! watcher   (Engine events, lists) -+--> reconcile() --+--> network  (desired kernel state)
+//! executor  (job results)         --+                  +--> outbox   (status reports)
+//! timer, network status           --+                  +--> store    (state file)
+//! ```
+//!
+//! The loop acts on containers only while its cache of them is complete. After the Engine restarts or stops
+//! responding, it waits for a new container list and for the inspection of every container that differs from
+//! the cache.
 
 mod handle;
 
@@ -26,30 +39,30 @@ use crate::sweeper::Sweeper;
 use crate::task::World;
 use crate::watcher::{self, Sight};
 
-/// Longest sleep of the loop.
+/// Maximum interval between two reconcile passes.
 const TICK_MS: u64 = 2_000;
-/// The same while everything is to go.
+/// Maximum interval between two reconcile passes while the node leaves its cluster.
 const LEAVING_TICK_MS: u64 = 100;
-/// Things taken in before a decision is made for them.
+/// Maximum number of queued inputs that are drained before a reconcile pass.
 const BATCH_MAX: usize = 256;
 
-/// The parts a loop is made of.
+/// The dependencies of the event loop.
 pub struct Parts {
-    /// The Engine.
+    /// The Docker Engine client.
     pub engine: Arc<dyn Engine>,
-    /// The kernel that holds the node's network.
+    /// Access to the kernel's network configuration.
     pub kernel: Arc<dyn Kernel>,
-    /// Where secrets and configs come from.
+    /// Fetches the contents of secrets and configs.
     pub content: Arc<dyn ContentSource>,
-    /// Where secrets and configs lie.
+    /// The directories that hold secret and config files.
     pub files: SecretFiles,
-    /// Where state is kept.
+    /// Persists the agent's state across restarts.
     pub store: Store,
-    /// What the node is.
+    /// The node's identity and host properties.
     pub facts: NodeFacts,
 }
 
-/// The loop itself.
+/// The event loop and the state that it owns.
 pub struct Agent {
     parts: Parts,
     local: Local,
@@ -67,18 +80,19 @@ pub struct Agent {
     saver: watch::Sender<Saved>,
 }
 
-/// Whether the Engine's containers are known: nothing is decided on half a picture.
+/// Whether the container cache is in sync with the Engine. The loop does not act on a partial cache.
 #[derive(Debug, PartialEq, Eq)]
 enum Looked {
-    /// Not since the agent started or the Engine was silent.
+    /// No container list has arrived since the agent started, or since the Engine restarted or was
+    /// unreachable.
     Not,
-    /// The list came; these are still looked at.
+    /// The list has arrived, and the containers with these ids are still being inspected.
     Partly(BTreeSet<String>),
-    /// Yes.
+    /// The cache is complete.
     Yes,
 }
 
-/// What the loop woke up for.
+/// An event that wakes the loop.
 enum Input {
     Word(Word),
     News(News),
@@ -87,7 +101,7 @@ enum Input {
 }
 
 impl Agent {
-    /// Makes the loop and its handle from what was kept.
+    /// Creates the loop and its handle from the persisted state.
     #[must_use]
     pub fn new(parts: Parts, saved: Saved) -> (Self, AgentHandle) {
         let (words_to, words) = mpsc::unbounded_channel();
@@ -137,7 +151,7 @@ impl Agent {
         (agent, handle)
     }
 
-    /// Runs until the handle is gone or `stop` says so; containers are left as they are.
+    /// Runs the loop until `stop` becomes true or its sender is dropped. Containers keep running afterwards.
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let (sight_to, mut sights) = mpsc::unbounded_channel();
         let watcher = tokio::spawn(watcher::watch(
@@ -170,7 +184,7 @@ impl Agent {
         }
         watcher.abort();
         drop(self.saver);
-        // The last state is written before the loop counts as ended.
+        // Wait until the final state is on disk.
         saver.await.ok();
     }
 
@@ -229,8 +243,8 @@ impl Agent {
                 if instance
                     .is_some_and(|instance| self.instance.as_ref().is_some_and(|ours| *ours != instance))
                 {
-                    // The Engine has restarted: what the other containers are is not known until the next list,
-                    // which the end of the event stream brings about.
+                    // The Engine has restarted, so the other cached containers are stale. The end of the
+                    // event stream triggers a new list.
                     self.instance = None;
                     self.looked = Looked::Not;
                 }
@@ -263,7 +277,8 @@ impl Agent {
             Sight::Event(event) => {
                 let record = self.local.records.get(&event.task);
                 let ours = record.is_some_and(|record| record.job.is_some());
-                // A job looks when it is done; of its own doing it needs no news.
+                // A job inspects its container when it finishes, so the events that it causes need no
+                // inspection.
                 if !(ours && matches!(event.what.as_str(), "create" | "start")) {
                     self.executor.look(event.container, event.task);
                 }
@@ -273,7 +288,7 @@ impl Agent {
         }
     }
 
-    /// What the list says differently from the last looks is looked at again.
+    /// Compares a container list with the cache, and inspects each container that is new, changed or missing.
     fn take_list(&mut self, list: &[Listed], instance: String) {
         if self.instance.as_ref() != Some(&instance) {
             tracing::info!(instance, "engine answers");
@@ -314,7 +329,7 @@ impl Agent {
         self.outbox.reporter().note_engine(EngineWord::Silent(words));
     }
 
-    /// One decision for everything that was taken in. Answers how long nothing is due.
+    /// Runs one reconcile pass and dispatches its results. Returns the time until the next pass is due.
     fn decide(&mut self) -> Duration {
         let now = clock::now();
         let instance = self.instance.clone().filter(|_| self.looked == Looked::Yes);
@@ -325,7 +340,7 @@ impl Agent {
         };
         self.network.warn(&mut self.local);
         let plan = reconcile(&mut self.local, &world);
-        // Connections are led elsewhere first, the container is stopped after.
+        // Update the network first, so that traffic is diverted before a container is stopped.
         self.network.show(&self.local);
         if self.leaving && self.local.containers.is_empty() {
             self.network.clear();
@@ -382,7 +397,8 @@ impl Agent {
         metrics::gauge!("shoal_agent_engine_answers").set(if engine_answers { 1.0 } else { 0.0 });
         let seen = self.local.assignments.index;
         self.progress.send_if_modified(|progress| {
-            // What an acknowledgement is waited for is the kernel, not a pull or a stop.
+            // An assignment set counts as applied once the kernel has its networks. Pulls and stops do not
+            // delay the acknowledgement.
             let applied = self.network.applied(seen.index);
             let network = self.network.told();
             let containers = self.local.containers.len();
@@ -422,7 +438,8 @@ impl Agent {
     }
 }
 
-/// Writes the newest state whenever it changed, off the loop; a write in between is skipped.
+/// Writes the state to disk on a blocking thread after each change. If changes outpace the disk, only the
+/// latest is written.
 async fn save(store: Store, mut states: watch::Receiver<Saved>) {
     loop {
         let ended = states.changed().await.is_err();

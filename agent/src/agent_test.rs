@@ -95,7 +95,7 @@ impl Node {
         }
     }
 
-    /// Waits until a condition on the reports holds.
+    /// Collects reports until `holds` is true. Panics after ten seconds.
     async fn until(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
         let waited = tokio::time::timeout(Duration::from_secs(10), async {
             loop {
@@ -118,7 +118,7 @@ impl Node {
         .await;
     }
 
-    /// The agent's process ends and another one begins; containers stay.
+    /// Restarts the agent and leaves its containers running.
     async fn restart(&mut self) {
         self.stop.send_replace(true);
         (&mut self.task).await.expect("ended");
@@ -180,7 +180,7 @@ async fn a_silent_engine_is_reported_and_ends_nothing() {
     );
 }
 
-/// A file for the user who runs the test, because only root can give a file to another user.
+/// Returns a file target owned by the current user, because only root can chown a file to another user.
 fn own_file() -> FileTarget {
     FileTarget {
         path: String::new(),

@@ -1,7 +1,11 @@
-//! What the managers assigned to this node: a complete set, or steps from one index to the next.
+//! The tasks and networks that the managers assigned to this node.
 //!
-//! It never concludes anything from an absence: what must go is named. A set from an older incarnation or an older
-//! index removes nothing.
+//! The dispatcher sends a complete set and then incremental updates. Two rules protect running containers
+//! from a manager with stale state:
+//!
+//! - Only an explicit removal deletes a task. A task that is missing from a complete set becomes unknown, and
+//!   the agent requests a decision on it from a manager.
+//! - An update from another cluster, an older incarnation or an older Raft index is ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -22,51 +26,53 @@ use shoal_proto::view::{View, ViewChange};
 
 use crate::engine::Credentials;
 
-/// One task of this node, with all that running it takes but the bytes of its secrets and configs.
+/// A task assigned to this node, with all data needed to run it except the contents of its secrets and
+/// configs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assigned {
-    /// Which task.
+    /// The task's id.
     pub task: TaskId,
-    /// Whose.
+    /// The id of the task's service.
     pub service: ServiceId,
     /// The service's name.
     pub service_name: String,
     /// The service's labels, for templates.
     pub service_labels: BTreeMap<String, String>,
-    /// Name of the stack it belongs to.
+    /// The name of the service's stack, if it has one.
     pub stack: Option<String>,
-    /// The place it fills.
+    /// The slot that the task fills.
     pub slot: SlotKey,
-    /// What it is made of.
+    /// The service revision that the task runs.
     pub revision: RevisionId,
-    /// Where it should go.
+    /// The state that the managers want the task to reach.
     pub desired: DesiredState,
-    /// Started only when this task's container is gone.
+    /// A predecessor on this node. The task starts only after the predecessor's container is gone.
     pub inherits: Option<TaskId>,
-    /// Why it should stop.
+    /// The reason for stopping the task, if it should stop.
     pub stop_reason: Option<Reason>,
-    /// What runs.
+    /// The task's container, network and resource settings.
     pub template: Arc<TaskTemplate>,
-    /// Number of that revision within the service.
+    /// The revision's number within the service.
     pub revision_number: u64,
-    /// Digest of the bytes of each version of a secret or config it sees.
+    /// The content digest of each secret and config version that the task uses.
     pub contents: BTreeMap<VersionId, Digest>,
-    /// For the image's registry. Never written to disk.
+    /// Credentials for the image's registry. Never written to disk.
     #[serde(skip)]
     pub credential: Option<Credentials>,
-    /// Where its output goes when the template does not say.
+    /// The log driver to use if the template names none.
     pub default_log: Option<Arc<LogDriver>>,
-    /// Successors made in advance: same revision, this node, to be started in order while no manager answers.
+    /// Ids of successors with the same revision, to be started on this node in order while no manager is
+    /// reachable. Currently unused.
     pub spares: Vec<TaskId>,
-    /// What the managers know of it.
+    /// The task's status as the managers know it.
     pub status: TaskStatus,
-    /// Its address on each network of the cluster.
+    /// The task's address on each cluster network.
     #[serde(default)]
     pub addresses: BTreeMap<NetworkId, Ipv4Addr>,
-    /// Which of the host's countable things are its own.
+    /// The generic resources, such as GPUs, that are allocated to the task.
     #[serde(default)]
     pub given: Things,
-    /// Those of its contents that are templates.
+    /// The secret and config versions that are rendered as templates.
     #[serde(default)]
     pub templates: BTreeSet<VersionId>,
     /// Volumes that must exist before the task is prepared, because they held data when the cluster was restored.
@@ -74,80 +80,80 @@ pub struct Assigned {
     pub required_volumes: Vec<String>,
 }
 
-/// Which set this is: a later incarnation outranks any index.
+/// The version of an assignment set. Versions are ordered by incarnation first, then by index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SetIndex {
-    /// Raised when the cluster is restored or recovered.
+    /// Increases when the cluster is restored or recovered.
     pub incarnation: u64,
-    /// Raft index the set was made from.
+    /// The Raft index from which the set was computed.
     pub index: u64,
 }
 
-/// Whether an update is everything or a change.
+/// Whether an update is complete or incremental.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Extent {
-    /// Everything that is assigned to this node.
+    /// The update lists all assignments of this node.
     #[default]
     Complete,
-    /// What changed since the message before, in a session that keeps their order.
+    /// The update lists the changes since the previous message. The session preserves their order.
     Increment,
 }
 
-/// A set or a change, as it came from the dispatcher.
+/// An assignment update from the dispatcher.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Update {
-    /// Everything or a change.
+    /// Whether the update is complete or incremental.
     pub extent: Extent,
-    /// Whose set.
+    /// The cluster that sent the update.
     pub cluster: Option<ClusterId>,
-    /// Which set it makes.
+    /// The version of the set after this update.
     pub index: SetIndex,
-    /// Tasks that are there or changed.
+    /// Tasks that are new or changed, or all tasks in a complete update.
     pub tasks: Vec<Assigned>,
-    /// Tasks that are to go: the explicit word.
+    /// Tasks to remove.
     pub removed: Vec<TaskId>,
-    /// Networks that are there or changed.
+    /// Networks that are new or changed, or all networks in a complete update.
     pub carried: Vec<Network>,
-    /// Networks that are to go.
+    /// Networks to remove.
     pub removed_networks: Vec<NetworkId>,
-    /// What changed of the cluster's networks; all of them in a complete update.
+    /// Changes to the cluster's network view, or the whole view in a complete update.
     pub view: Option<ViewChange>,
 }
 
-/// What became of an update.
+/// The result of applying an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Applied {
-    /// It is in force.
+    /// The update was applied.
     Yes,
-    /// It was older than what is in force, and changed nothing.
+    /// The update was ignored because it is older than the current set.
     Older,
-    /// It is of another cluster, and changed nothing.
+    /// The update was ignored because it belongs to another cluster.
     Foreign,
 }
 
-/// The set in force. Durable.
+/// The node's current assignment set. It is persisted across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignments {
-    /// Whose set.
+    /// The cluster that the set belongs to. `None` before the first update.
     pub cluster: Option<ClusterId>,
-    /// The newest set that was seen.
+    /// The version of the newest accepted update.
     pub index: SetIndex,
-    /// Tasks of this node.
+    /// The tasks assigned to this node.
     pub tasks: BTreeMap<TaskId, Assigned>,
-    /// Tasks that are to go; kept until their container is gone.
+    /// Tasks to remove. An entry stays until the task's container is gone.
     pub removed: BTreeSet<TaskId>,
-    /// Unknown tasks a manager said to keep.
+    /// Unassigned tasks that a manager has decided to keep.
     pub kept: BTreeSet<TaskId>,
-    /// Networks of the tasks, with this node's part of their addresses.
+    /// The networks that the tasks use, each with this node's address block.
     #[serde(default)]
     pub carried: BTreeMap<NetworkId, Network>,
-    /// What this node knows of the cluster's networks.
+    /// This node's view of the cluster's networks.
     #[serde(default)]
     pub view: Option<Arc<View>>,
 }
 
 impl Assignments {
-    /// Takes in what the dispatcher sent.
+    /// Applies an update, unless it is stale or belongs to another cluster.
     pub fn apply(&mut self, update: Update) -> Applied {
         if self.cluster.is_some() && update.cluster != self.cluster {
             return Applied::Foreign;
@@ -156,8 +162,8 @@ impl Assignments {
             return Applied::Older;
         }
         if update.extent == Extent::Complete {
-            // What a complete set does not list is not removed: it becomes unknown, and a manager is asked about it.
-            // Also again about what was to stay: an operator may have given it up since.
+            // A task that a complete set omits is not removed. It becomes unknown, and a manager decides on
+            // it. Kept tasks become unknown again too, because an operator may have released them since.
             self.kept.clear();
             self.tasks.clear();
             self.carried.clear();
@@ -181,7 +187,8 @@ impl Assignments {
         Applied::Yes
     }
 
-    /// A complete view takes the place of what was known; managers that send none leave it.
+    /// Merges an incremental change into the network view, or replaces the view with a complete one. An
+    /// update without a view never gets here and leaves the view unchanged.
     fn see(&mut self, change: ViewChange, extent: Extent) {
         match (extent, &mut self.view) {
             (Extent::Increment, Some(view)) => Arc::make_mut(view).take(change),
@@ -189,21 +196,21 @@ impl Assignments {
         }
     }
 
-    /// The explicit word that a task is to go.
+    /// Marks a task for removal.
     pub fn word_remove(&mut self, task: TaskId) {
         self.tasks.remove(&task);
         self.kept.remove(&task);
         self.removed.insert(task);
     }
 
-    /// A manager's word that an unknown task stays.
+    /// Records a manager's decision to keep an unassigned task.
     pub fn word_keep(&mut self, task: TaskId) {
         if !self.tasks.contains_key(&task) {
             self.kept.insert(task);
         }
     }
 
-    /// Nothing of the task is left on this node.
+    /// Drops the removal or keep mark of a task that has no container left on this node.
     pub fn is_gone(&mut self, task: TaskId) {
         self.removed.remove(&task);
         self.kept.remove(&task);
@@ -211,8 +218,8 @@ impl Assignments {
 }
 
 impl Assigned {
-    /// A stand-in for an assignment that cannot be decoded. The agent reports the task as rejected, and stops its container if
-    /// it has one.
+    /// Returns a placeholder for an assignment that cannot be decoded. The agent reports the task as
+    /// rejected, and stops its container if it has one.
     #[must_use]
     pub fn undecodable(task: TaskId, error: &str) -> Self {
         let message =
@@ -246,7 +253,7 @@ impl Assigned {
         }
     }
 
-    /// Networks of the cluster the task is on.
+    /// Returns the cluster networks that the task is attached to.
     pub fn networks(&self) -> impl Iterator<Item = NetworkId> + '_ {
         self.template
             .networks
@@ -257,14 +264,14 @@ impl Assigned {
             })
     }
 
-    /// Versions of secrets and configs the task sees.
+    /// Returns the secret and config versions that the task uses.
     pub fn versions(&self) -> impl Iterator<Item = VersionId> + '_ {
         let secrets = self.template.container.secrets.iter().filter_map(|s| s.version);
         let configs = self.template.container.configs.iter().filter_map(|c| c.version);
         secrets.chain(configs)
     }
 
-    /// `service.slot.task`, as `ps` shows it.
+    /// Returns `service.slot.task`, the name that `ps` shows.
     #[must_use]
     pub fn task_name(&self) -> String {
         format!("{}.{}.{}", self.service_name, self.slot, self.task)

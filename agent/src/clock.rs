@@ -1,12 +1,12 @@
-//! The only place of the agent that reads the time.
+//! The agent's only access to the system clock, and parsing of RFC 3339 timestamps.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use shoal_proto::time::Timestamp;
 
-/// The wall clock when the agent started, moved on by the monotonic clock alone: a clock that is set does not shorten
-/// or stretch a wait.
+/// Returns a monotonic timestamp: the wall-clock time at the first call plus the time elapsed since. Setting
+/// the system clock therefore does not shorten or extend a wait.
 #[must_use]
 pub fn now() -> Timestamp {
     static START: OnceLock<(Timestamp, Instant)> = OnceLock::new();
@@ -14,7 +14,8 @@ pub fn now() -> Timestamp {
     *wall + u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What the wall clock says now: for people and for the managers' check of its skew, never for waits.
+/// Returns the wall-clock time. Use it for display and for the managers' clock-skew check, never for
+/// timeouts.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "this is the file that reads the time")]
 pub fn wall() -> Timestamp {
@@ -24,7 +25,8 @@ pub fn wall() -> Timestamp {
     Timestamp::from_ms(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Nanoseconds since the epoch of an RFC 3339 time in UTC or with an offset; none when it is not one or is the Engine's year 1.
+/// Parses an RFC 3339 time, in UTC or with an offset, into nanoseconds since the Unix epoch. Returns `None`
+/// for invalid text and for times before the epoch, such as the Engine's zero time in year 1.
 #[must_use]
 pub fn parse_rfc3339_ns(text: &str) -> Option<u64> {
     let (date, time) = text.split_once('T')?;
@@ -43,7 +45,7 @@ pub fn parse_rfc3339_ns(text: &str) -> Option<u64> {
         .checked_add(nanos)
 }
 
-/// The same in milliseconds.
+/// Like `parse_rfc3339_ns`, but with millisecond precision.
 #[must_use]
 pub fn parse_rfc3339(text: &str) -> Option<Timestamp> {
     parse_rfc3339_ns(text).map(|ns| Timestamp::from_ms(ns / 1_000_000))
@@ -58,7 +60,7 @@ fn offset_s(text: &str) -> Option<i64> {
     Some(sign * (hours.parse::<i64>().ok()? * 3_600 + minutes.parse::<i64>().ok()? * 60))
 }
 
-/// Days between the epoch and a date of the Gregorian calendar (Howard Hinnant's `days_from_civil`).
+/// Returns the number of days from the Unix epoch to a Gregorian date (Howard Hinnant's `days_from_civil`).
 fn days_since_epoch(year: i64, month: i64, day: i64) -> i64 {
     let year = if month <= 2 { year - 1 } else { year };
     let era = year.div_euclid(400);

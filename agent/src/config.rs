@@ -1,4 +1,4 @@
-//! The command line of `shoal-agent`. It checks what can be checked without touching anything.
+//! The command line of `shoal-agent`. Parsing validates the arguments and has no side effects.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -9,21 +9,21 @@ use shoal_daemon::args::{HostArgs, TokenArgs, parse_label};
 use crate::secrets::SECRETS_DIR;
 use crate::things::FILE;
 
-/// Runs the tasks of one node of a Shoal cluster through the local Docker Engine.
+/// Run the tasks of a Shoal node on the local Docker Engine
 #[derive(Debug, Parser)]
 #[command(name = "shoal-agent", version)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What to do.
+/// The subcommands of `shoal-agent`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the daemon; without an identity it waits for `join`
+    /// Run the daemon; it waits for `join` if this host is not in a cluster
     Run(Box<RunArgs>),
-    /// Make this host a node of a cluster
+    /// Join a cluster as a node
     Join(JoinArgs),
     /// Connect this node to a restored manager, and keep its running containers
     #[command(
@@ -31,30 +31,30 @@ pub enum Command {
         Example:\n  shoal-agent reconnect 10.0.0.21:4600 --token SHOAL-1-..."
     )]
     Reconnect(ReconnectArgs),
-    /// End this host's membership: its tasks, networks and secrets go
+    /// Leave the cluster and remove its tasks, networks and secrets from this host
     Leave(LeaveArgs),
-    /// Say what the daemon on this host is and waits for
+    /// Show the status of the daemon on this host
     Status(SocketArgs),
-    /// Seal what encrypted networks send; started by the daemon where the kernel has no WireGuard
+    /// Run userspace WireGuard for encrypted networks; the daemon starts it if the kernel has no WireGuard
     #[command(hide = true)]
     Tunnel(TunnelArgs),
 }
 
-/// The program that seals.
+/// Arguments of `tunnel`.
 #[derive(Debug, Clone, Args)]
 pub struct TunnelArgs {
-    /// Name of its device
+    /// Name of the WireGuard device
     #[arg(value_name = "DEVICE")]
     pub device: String,
-    /// Where it is told its key and its peers
+    /// Path of the control socket that receives the key and the peers
     #[arg(value_name = "SOCKET")]
     pub socket: PathBuf,
 }
 
-/// Where the daemon listens for orders.
+/// The location of the daemon's control socket.
 #[derive(Debug, Clone, Args)]
 pub struct SocketArgs {
-    /// The daemon's own socket
+    /// Path of the daemon's control socket
     #[arg(
         long,
         env = "SHOAL_AGENT_SOCKET",
@@ -64,13 +64,13 @@ pub struct SocketArgs {
     pub socket: PathBuf,
 }
 
-/// The daemon.
+/// Arguments of `run`.
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
-    /// The host
+    /// Host settings
     #[command(flatten)]
     pub host: HostArgs,
-    /// The Docker Engine
+    /// Address of the Docker Engine's socket
     #[arg(
         long,
         env = "SHOAL_ENGINE",
@@ -78,23 +78,23 @@ pub struct RunArgs {
         value_name = "unix://PATH"
     )]
     pub engine: String,
-    /// Address by which the other hosts reach this one; as the managers see it where not given
+    /// Address at which other hosts reach this one (default: the address that the managers see)
     #[arg(long, env = "SHOAL_ADVERTISE", value_name = "ADDR")]
     pub advertise: Option<IpAddr>,
-    /// A label of this node, used when it joins (repeatable)
+    /// Node label to set when joining (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// The memory in which secrets are kept
+    /// Memory-backed directory for secret files
     #[arg(long, env = "SHOAL_SECRETS_DIR", default_value = SECRETS_DIR, value_name = "DIR")]
     pub secrets_dir: PathBuf,
-    /// What this host lends to tasks beside processors and memory, one line each: `gpu=GPU-1 /dev/nvidia0`, `licence=4`.
-    /// A change is seen within seconds
+    /// File that declares this host's generic resources, one per line: `gpu=GPU-1 /dev/nvidia0`, `licence=4`.
+    /// Changes take effect within seconds
     #[arg(long, env = "SHOAL_RESOURCES", default_value = FILE, value_name = "FILE")]
     pub resources: PathBuf,
-    /// The daemon's own socket
+    /// The daemon's control socket
     #[command(flatten)]
     pub socket: SocketArgs,
-    /// Socket of the manager on this host, if there is one
+    /// Path of the local manager's socket, if this host runs a manager
     #[arg(
         long,
         env = "SHOAL_MANAGER_SOCKET",
@@ -103,7 +103,7 @@ pub struct RunArgs {
         hide = true
     )]
     pub manager_socket: PathBuf,
-    /// Where health and metrics are served; loopback only
+    /// Address of the health and metrics endpoints (loopback only)
     #[arg(
         long,
         env = "SHOAL_AGENT_HEALTH",
@@ -116,25 +116,25 @@ pub struct RunArgs {
     pub metrics_listen: Option<SocketAddr>,
 }
 
-/// Joining a cluster.
+/// Arguments of `join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// A manager of the cluster
+    /// Address of a manager in the cluster
     #[arg(value_name = "ADDR[:PORT]")]
     pub address: String,
-    /// The token
+    /// The join token
     #[command(flatten)]
     pub token: TokenArgs,
-    /// A label of this node (repeatable)
+    /// Node label to set (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// Address by which the other hosts reach this one
+    /// Address at which other hosts reach this one
     #[arg(long, value_name = "ADDR")]
     pub advertise: Option<IpAddr>,
-    /// Give up what this host was before, with the tasks it runs
+    /// Discard this host's previous membership and remove its tasks
     #[arg(long)]
     pub reset: bool,
-    /// The daemon's own socket
+    /// The daemon's control socket
     #[command(flatten)]
     pub socket: SocketArgs,
 }
@@ -142,24 +142,24 @@ pub struct JoinArgs {
 /// Arguments of `reconnect`.
 #[derive(Debug, Args)]
 pub struct ReconnectArgs {
-    /// A manager of this node's cluster
+    /// Address of a manager in this node's cluster
     #[arg(value_name = "ADDR[:PORT]")]
     pub address: String,
-    /// The worker token
+    /// The worker join token
     #[command(flatten)]
     pub token: TokenArgs,
-    /// The daemon's own socket
+    /// The daemon's control socket
     #[command(flatten)]
     pub socket: SocketArgs,
 }
 
-/// Leaving a cluster.
+/// Arguments of `leave`.
 #[derive(Debug, Args)]
 pub struct LeaveArgs {
-    /// Leave even though containers cannot be removed
+    /// Leave even if containers cannot be removed
     #[arg(long)]
     pub force: bool,
-    /// The daemon's own socket
+    /// The daemon's control socket
     #[command(flatten)]
     pub socket: SocketArgs,
 }

@@ -1,5 +1,17 @@
-//! The daemon's life: waits for an order where it has no identity, runs a membership where it has one, cleans up and says
-//! so when that ends.
+//! The daemon's lifecycle: startup, the local control socket, and joining and leaving a cluster.
+//!
+//! Without a stored identity, the daemon waits for a `join` request. As a member it runs two tokio tasks, the
+//! event loop and the session with a manager, until one of these events occurs:
+//!
+//! | event | containers | next step |
+//! | --- | --- | --- |
+//! | stop signal | keep running, unless the host is shutting down | exit |
+//! | `leave` | removed | wait for `join` |
+//! | `join --reset` to another cluster | removed | join that cluster |
+//! | `reconnect` | keep running | resume with the new certificate |
+//! | removal by a manager | removed | exit |
+//!
+//! A `leave` without `--force` fails if the cleanup is incomplete, and the host then stays a member.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -38,31 +50,31 @@ use crate::session::{self, Contents, Ended, Link, Shown};
 use crate::shutdown;
 use crate::store::{Store, StoreError};
 
-/// Changes with every boot.
+/// Holds a random id that changes with every boot.
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 
-/// The daemon cannot go on.
+/// An error that terminates the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// A file or folder.
+    /// A file or directory cannot be created, read or locked.
     #[error(transparent)]
     Folder(#[from] DataDirError),
-    /// The identity on disk cannot be used.
+    /// The stored identity is unusable.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The state on disk cannot be used.
+    /// The stored state is unusable.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The kernel's network is out of reach.
+    /// The kernel's network configuration is not accessible.
     #[error(transparent)]
     Kernel(#[from] KernelError),
-    /// Secrets have no memory.
+    /// The memory-backed directory for secrets cannot be set up.
     #[error(transparent)]
     Secrets(#[from] SecretsError),
     /// The Engine is rootless or too old.
     #[error(transparent)]
     UnsupportedEngine(#[from] EngineError),
-    /// Health and metrics.
+    /// The health and metrics server cannot start.
     #[error(transparent)]
     Health(#[from] HealthError),
 }
@@ -91,21 +103,21 @@ struct Daemon {
     state: watch::Sender<DaemonState>,
     stop: CancellationToken,
     orders: Orders,
-    // Held for as long as the daemon runs.
+    // The lock on the data directory, held until the daemon exits.
     _lock: File,
 }
 
-/// What a membership ended with.
+/// The reason why the daemon stopped running as a member.
 enum End {
     Stopped,
     Removed(String),
     Left(LeaveOrder, Answer<Vec<String>>),
-    /// It has left; what is left of the cluster.
+    /// The node has left. The strings describe the resources that could not be removed.
     Gone(Option<Answer<Vec<String>>>, Vec<String>),
     Rejoin(JoinOrder, Answer<Outcome>),
-    /// It continues with this certificate and these managers.
+    /// The node continues with this certificate and these managers.
     Reconnect(Box<Joined>, Answer<Outcome>),
-    /// It goes on: an orderly leave could not remove everything.
+    /// The node stays a member, because a graceful leave could not remove the listed resources.
     Stays(Option<Answer<Vec<String>>>, Vec<String>),
 }
 
@@ -118,10 +130,10 @@ impl End {
     }
 }
 
-/// Runs until told to stop, removed, or unable to go on.
+/// Runs the daemon until `stop` is cancelled or the node is removed from its cluster.
 ///
 /// # Errors
-/// When it cannot go on.
+/// Fails if startup fails, the stored identity or state is unusable, or the Engine is unsupported.
 pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonError> {
     let engine = DockerEngine::new(&args.engine);
     support::check(&engine).await?;
@@ -161,7 +173,8 @@ pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonE
     }
 }
 
-/// Takes orders through the socket until the program ends.
+/// Serves the control socket in the background until the process exits. Returns the queue of incoming
+/// requests.
 fn take_orders(socket: &Socket, state: watch::Receiver<DaemonState>) -> Orders {
     let (service, orders) = LocalService::new(Kind::Agent, state);
     let serving = Server::builder()
@@ -229,7 +242,7 @@ impl Daemon {
         }
     }
 
-    /// Waits for an order that gives an identity. None: told to stop.
+    /// Handles local requests until a join succeeds. Returns `None` if the daemon is stopped first.
     async fn wait(&mut self) -> Option<Member> {
         self.state.send_replace(waiting());
         tracing::info!("{}", waiting().message);
@@ -266,7 +279,8 @@ impl Daemon {
         }
         let joined = match identity::join(&self.home, &order).await {
             Ok(Joining::GiveUpFirst) => match self.home.forget() {
-                // Only the manager's part is left of another cluster: it is not the agent's to give up.
+                // The agent's own identity is deleted now. If the join still conflicts, the local manager
+                // belongs to another cluster, and the agent must not delete the manager's identity.
                 Ok(()) => identity::join(&self.home, &order).await,
                 Err(error) => Err(error.into()),
             },
@@ -317,7 +331,8 @@ impl Daemon {
         self.args.advertise.map(|address| address.to_string())
     }
 
-    /// Runs one membership to its end, and cleans up after one that does not come back.
+    /// Runs as a member until the membership ends or the daemon stops. Cleans up the host if the membership
+    /// has ended for good.
     async fn belong(&mut self, member: Member) -> Result<End, DaemonError> {
         let running = self.start(member)?;
         let end = self.follow(&running).await;
@@ -361,7 +376,7 @@ impl Daemon {
     async fn forget(&self, running: Running) -> Result<(), DaemonError> {
         let store = running.store.clone();
         running.stop().await;
-        // Also where a container is left: it is no task of a cluster any more.
+        // Delete the secret and config files even if a container remains, because it is no longer a task.
         if let Err(error) = self.files.sweep(&BTreeSet::new()) {
             tracing::error!(%error, "files of tasks could not be removed");
         }
@@ -435,7 +450,8 @@ impl Daemon {
         })
     }
 
-    /// Waits for the end of a membership, and answers orders meanwhile.
+    /// Publishes the daemon's status and handles local requests until an event ends or interrupts the
+    /// membership.
     async fn follow(&mut self, running: &Running) -> End {
         let (mut shown, mut progress) = (running.shown.clone(), running.handle.progress.clone());
         loop {
@@ -444,7 +460,7 @@ impl Daemon {
                 () = self.stop.cancelled() => return End::Stopped,
                 Ok(()) = progress.changed() => {}
                 Ok(()) = shown.changed() => {}
-                // Only a removal ends the session task by itself.
+                // The session task exits by itself only when the node is removed.
                 () = running.ended.cancelled() => return End::Removed(running.last_words()),
                 Some(order) = self.orders.recv() => match order {
                     Order::Init(..) | Order::Unlock(..) | Order::Recover(..) | Order::Restore(..) => order.refuse(FOR_MANAGERS),
@@ -482,7 +498,7 @@ impl Daemon {
     }
 }
 
-/// A membership under way.
+/// The background tasks and handles of an active membership.
 struct Running {
     membership: Membership,
     store: Store,
@@ -496,7 +512,7 @@ struct Running {
 }
 
 impl Running {
-    /// The answer to an order for what is there already.
+    /// Returns the response to a join request for the cluster that the node is already in.
     fn outcome(&self) -> Outcome {
         Outcome {
             membership: self.membership.clone(),
@@ -523,7 +539,8 @@ impl Running {
         }
     }
 
-    /// Removes everything of the cluster from this host, and waits for that.
+    /// Ends the session, then removes the cluster's containers, networks and files and waits until they are
+    /// gone or a timeout expires.
     async fn clean_up(&self, patience: Patience) -> Cleared {
         self.session.abort();
         self.handle.say(Word::RemoveAll);
@@ -556,7 +573,7 @@ impl Running {
 
     async fn stop(self) {
         self.stop.send_replace(true);
-        // An end by abortion is an end, too.
+        // The session may have been aborted, so a join error is expected.
         self.session.await.ok();
         self.agent.await.ok();
     }

@@ -1,5 +1,17 @@
-//! Carries out what was decided: one job per task at a time, each job a task of its own. It decides nothing; what came of
-//! a job goes back to the loop, after a fresh look at the container.
+//! Executes the reconciler's actions against the Engine.
+//!
+//! Each action runs as a job in its own tokio task, and a Shoal task has at most one job at a time. The
+//! executor holds no policy: it sends each job's outcome to the event loop, preceded by a fresh inspection of
+//! the container, so that the loop never decides on stale state.
+//!
+//! Preparing a task takes these steps, in order:
+//!
+//! 1. Check that required volumes exist and published ports are free.
+//! 2. Pull the images.
+//! 3. Wait for WireGuard if a network is encrypted.
+//! 4. Create the networks and volumes.
+//! 5. Write the secret and config files.
+//! 6. Create the container, then set the file owners that are given by name.
 
 mod files;
 mod images;
@@ -27,46 +39,50 @@ use crate::network::{Keeper, holder};
 use crate::secrets::SecretFiles;
 use crate::task::{Action, Outcome};
 
-/// Jobs that talk to the Engine at once; stops are not counted, their grace is the tasks' own.
+/// Maximum number of concurrent jobs that call the Engine. Stops are exempt, because their duration depends
+/// on the task's grace period.
 const JOBS_MAX: usize = 24;
-/// Docker's own, where a service names none.
+/// Docker's default stop grace period, used if the service sets none.
 pub(crate) const GRACE_DEFAULT_MS: u64 = 10_000;
 
-/// Where the bytes of secrets and configs come from.
+/// A source for the contents of secrets and configs.
 #[async_trait]
 pub trait ContentSource: Send + Sync + 'static {
-    /// The bytes of one version; words when no manager can be asked now.
+    /// Fetches the content of one version. Returns an error message if no manager can provide it at the
+    /// moment.
     async fn fetch(&self, version: VersionId) -> Result<Vec<u8>, String>;
 }
 
-/// Something the loop hears.
+/// An event that the executor sends to the event loop.
 #[derive(Debug)]
 pub enum News {
-    /// What a container is now; none when it is gone.
+    /// The result of inspecting a container.
     Seen {
-        /// The Engine's id.
+        /// The container id.
         container: String,
-        /// The task it was made for.
+        /// The task that the container belongs to.
         task: TaskId,
-        /// What it is.
+        /// The container's state, or `None` if it no longer exists.
         seen: Option<Box<Observed>>,
-        /// Life of the Engine, asked after the look; where it matters.
+        /// The Engine's instance id, fetched after the inspection. Set only if the container has exited or is
+        /// gone.
         instance: Option<String>,
     },
-    /// What came of a job.
+    /// The outcome or progress of a job.
     Outcome(TaskId, Outcome),
-    /// The Engine answers, and not about this container: nothing is decided about its task until it does.
+    /// The Engine responds but cannot inspect this container. The loop makes no decision on the task until an
+    /// inspection succeeds.
     Unreadable {
-        /// The Engine's id.
+        /// The container id.
         container: String,
-        /// The task it was made for.
+        /// The task that the container belongs to.
         task: TaskId,
     },
-    /// The Engine did not answer.
+    /// The Engine did not respond.
     Silent(String),
 }
 
-/// Carries out actions. Cheap to clone.
+/// Runs actions as background jobs. Cheap to clone.
 #[derive(Clone)]
 pub struct Executor {
     engine: Arc<dyn Engine>,
@@ -78,7 +94,7 @@ pub struct Executor {
     running: Arc<Mutex<BTreeMap<TaskId, JoinHandle<()>>>>,
 }
 
-/// All a preparation needs, as it was when it was decided.
+/// The inputs of a prepare job, captured when the action was issued.
 struct Preparation {
     assigned: Assigned,
     plan: ContainerPlan,
@@ -86,7 +102,7 @@ struct Preparation {
 }
 
 impl Executor {
-    /// An executor that tells `news` what came of everything.
+    /// Creates an executor that sends its events to `news`.
     #[must_use]
     pub fn new(
         engine: Arc<dyn Engine>,
@@ -107,7 +123,7 @@ impl Executor {
         }
     }
 
-    /// Starts to carry out an action.
+    /// Starts a job for the action and returns without waiting for it.
     pub fn carry_out(
         &self,
         action: Action,
@@ -160,7 +176,7 @@ impl Executor {
         }
     }
 
-    /// Looks at a container and tells what it is.
+    /// Inspects a container in the background and sends the result to the loop.
     pub fn look(&self, container: String, task: TaskId) {
         let this = self.clone();
         tokio::spawn(async move {
@@ -175,7 +191,8 @@ impl Executor {
             let ended = seen
                 .as_ref()
                 .is_none_or(|seen| seen.state == ContainerState::Exited);
-            // Asked after the look: an Engine that is going down ends containers and does not answer this.
+            // Fetch the instance id after the inspection. An Engine that is shutting down stops its
+            // containers and then fails this call, so their exits are not blamed on the tasks.
             let instance = if ended {
                 Some(self.engine.instance().await?)
             } else {
@@ -199,7 +216,7 @@ impl Executor {
     }
 
     fn tell(&self, news: News) {
-        // The loop ends before its executor only when the agent does.
+        // The receiver is dropped only when the agent stops.
         self.news.send(news).ok();
     }
 
@@ -220,7 +237,7 @@ impl Executor {
             job.abort();
             let this = self.clone();
             tokio::spawn(async move {
-                // Aborted or ended: either way nothing of it goes on.
+                // Wait until the job is no longer running, whether it was aborted or finished first.
                 job.await.ok();
                 this.tell(News::Outcome(task, Outcome::Cancelled));
             });
@@ -276,8 +293,8 @@ impl Executor {
         Ok(container)
     }
 
-    /// Whether a task publishes the port that `problem` names, in host mode. The managers accept no such conflict in the end
-    /// state of a deploy, so that task is about to be replaced.
+    /// Returns whether a task publishes, in host mode, the port that `problem` names. The managers accept no
+    /// such conflict in the end state of a deploy, so that task is about to be replaced.
     async fn task_holds_port(&self, cluster: ClusterId, problem: &str) -> bool {
         for listed in self.engine.list(cluster).await.unwrap_or_default() {
             let container = self.engine.inspect(&listed.id).await.ok().flatten();
@@ -306,7 +323,7 @@ impl Executor {
         }
     }
 
-    /// Makes the networks, and says to the container where it asks for names.
+    /// Sets the MTU of the task's networks, creates them, and points the container's DNS at the agent.
     async fn networks(&self, plan: &mut ContainerPlan) -> Result<(), EngineError> {
         if plan.networks.is_empty() {
             return Ok(());
@@ -365,7 +382,8 @@ impl Executor {
         });
     }
 
-    /// The Engine says that a port is taken, and not by what.
+    /// Rewrites a port conflict error to name the container or process that holds the port, which the
+    /// Engine's message omits.
     async fn explain_start(&self, words: String, ports: &[HostPort]) -> EngineError {
         if !words.contains("already in use") && !words.contains("already allocated") {
             return EngineError::Refused(words);
@@ -417,7 +435,8 @@ impl Executor {
         });
     }
 
-    /// First what the container is now, then that the job is done: a decision in between would stand on an old look.
+    /// Inspects the container, then reports the job's outcome. In the other order, the loop could decide on a
+    /// stale inspection.
     async fn conclude(&self, task: TaskId, container: String, result: Result<(), EngineError>) {
         self.look_now(container, task).await;
         let outcome = result.map_or_else(Outcome::Failed, |()| Outcome::Done);
@@ -425,7 +444,8 @@ impl Executor {
     }
 }
 
-/// `docker network prune` deletes a network whose containers have not started yet.
+/// Returns whether a start failed because its network no longer exists. `docker network prune` deletes a
+/// network if its containers have not started yet.
 fn is_network_gone(error: &EngineError) -> bool {
     let message = error.to_string();
     message.contains("network") && message.contains("not found")

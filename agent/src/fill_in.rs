@@ -1,5 +1,7 @@
-//! Secrets and configs that are templates, filled in for one task with what only its node knows. A template sees what its
-//! task sees and nothing else. Reads and writes no file.
+//! Renders secrets and configs that are Go templates, with values that only the task's node knows.
+//!
+//! A template can access only its own task's placeholders, environment, secrets and configs. This module does
+//! no file I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,43 +13,41 @@ use shoal_proto::config::CONFIG_BYTES_MAX;
 use crate::engine::Values;
 use crate::secrets::FileKind;
 
-/// Turns of all loops of one template together.
+/// Maximum total number of `range` iterations in one template.
 const TURNS_MAX: u64 = 100_000;
 
-/// One secret or config of a task, as it came.
+/// An unrendered secret or config of a task.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Raw {
-    /// Which of the two.
     pub kind: FileKind,
-    /// Its name in the cluster.
+    /// The name of the secret or config in the cluster.
     pub name: String,
-    /// What templates call it: where the task sees it, as asked for and in full.
+    /// The names by which templates refer to the file: its target as written in the spec, and its absolute
+    /// path in the container.
     pub places: [String; 2],
-    /// Its bytes.
     pub bytes: Vec<u8>,
 }
 
-/// What a template became.
+/// A rendered template.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Filled {
-    /// What the task sees.
     pub bytes: Vec<u8>,
-    /// A config that holds a secret is one.
+    /// `Secret` for a config that includes a secret, so that it is stored like one.
     pub kind: FileKind,
 }
 
-/// What the functions of a template noticed.
+/// State that the template functions record during rendering.
 #[derive(Default)]
 struct Notes {
     shows_secret: bool,
-    /// The argument of the function that failed.
+    /// The quoted argument of the function call that failed.
     failed_at: Option<String>,
 }
 
-/// Fills in one file of a task that has these.
+/// Renders `file`. `all` holds all secrets and configs of the same task.
 ///
 /// # Errors
-/// Words that name the file and the place in it.
+/// Returns a message with the file's name and, if known, the line and column.
 pub(crate) fn fill_in(
     file: &Raw,
     all: &Arc<Vec<Raw>>,
@@ -79,7 +79,7 @@ fn write_out(text: &str, template: Template, values: &Values) -> Result<Vec<u8>,
     Ok(out.0.into_bytes())
 }
 
-/// The language with the functions that Swarm adds to it.
+/// Returns an empty Go template with the functions that Swarm adds to the language.
 fn prepared(all: &Arc<Vec<Raw>>, env: &[String], notes: &Arc<Mutex<Notes>>) -> Template {
     let pairs = env.iter().filter_map(|pair| pair.split_once('='));
     let env: BTreeMap<String, String> = pairs.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
@@ -106,7 +106,8 @@ fn prepared(all: &Arc<Vec<Raw>>, env: &[String], notes: &Arc<Mutex<Notes>>) -> T
 
 type Found = Result<String, Vec<String>>;
 
-/// A function of one name: its text, or an error with the names there are.
+/// Builds a template function that looks up one name. If the name is unknown, the error lists the known
+/// names.
 fn looking_up(
     notes: &Arc<Mutex<Notes>>,
     what: &'static str,
@@ -134,7 +135,7 @@ fn looking_up(
     }
 }
 
-/// The task's secrets or configs, by where it sees them.
+/// Returns a function that looks up the task's secrets or configs by target path.
 fn files(all: &Arc<Vec<Raw>>, kind: FileKind) -> impl Fn(&str) -> Found + Send + Sync + 'static {
     let all = all.clone();
     move |wanted| {
@@ -147,7 +148,7 @@ fn files(all: &Arc<Vec<Raw>>, kind: FileKind) -> impl Fn(&str) -> Found + Send +
     }
 }
 
-/// `join LIST SEPARATOR`, as in Swarm.
+/// Implements `join LIST SEPARATOR`, as in Swarm.
 fn join(arguments: &[Value]) -> Result<Value, TemplateError> {
     let [Value::List(parts), Value::String(separator)] = arguments else {
         return Err(TemplateError::Exec(
@@ -158,7 +159,7 @@ fn join(arguments: &[Value]) -> Result<Value, TemplateError> {
     Ok(Value::String(parts.join(separator).into()))
 }
 
-/// As in Go, where what a map of texts does not have is an empty text.
+/// Implements `index`. As in Go, a missing key of a string map yields an empty string.
 fn index(arguments: &[Value]) -> Result<Value, TemplateError> {
     let Some((first, keys)) = arguments.split_first() else {
         return Err(TemplateError::Exec(
@@ -174,7 +175,8 @@ fn index(arguments: &[Value]) -> Result<Value, TemplateError> {
     })
 }
 
-/// `.Service.Name` is `Name` in `Service`.
+/// Converts dotted placeholder names into nested maps, so that `.Service.Name` is the key `Name` in the map
+/// `Service`.
 fn tree(values: &Values) -> Value {
     let mut root = BTreeMap::new();
     for (path, value) in values.plain() {
@@ -189,7 +191,7 @@ fn tree(values: &Values) -> Value {
     into_value(root)
 }
 
-/// A value, or more below it.
+/// A node in the tree of placeholder values.
 enum Branch {
     Leaf(Value),
     More(BTreeMap<String, Branch>),
@@ -219,7 +221,8 @@ fn into_value(root: BTreeMap<String, Branch>) -> Value {
     Value::from(root.into_iter().map(one).collect::<BTreeMap<String, Value>>())
 }
 
-/// `, line 3, column 8: …`; a failure while it is filled in knows only what it was about, which is looked for.
+/// Formats an error as `, line 3, column 8: …`. Execution errors carry no position, so this searches the
+/// template for the failing name.
 fn explain(text: &str, error: &TemplateError, failed_at: Option<&str>) -> String {
     let (place, words) = match error {
         TemplateError::Parse {
@@ -245,7 +248,7 @@ fn explain(text: &str, error: &TemplateError, failed_at: Option<&str>) -> String
     }
 }
 
-/// Where a word stands first inside of `{{` and `}}`, counted from 1.
+/// Returns the 1-based line and column of the first occurrence of `word` between `{{` and `}}`.
 fn place_of(text: &str, word: &str) -> Option<(usize, usize)> {
     let inside = |at: &usize| text[..*at].rfind("{{") > text[..*at].rfind("}}");
     let at = text.match_indices(word).map(|(at, _)| at).find(inside)?;
@@ -254,7 +257,7 @@ fn place_of(text: &str, word: &str) -> Option<(usize, usize)> {
     Some((line, text[line_start..at].chars().count() + 1))
 }
 
-/// Text that does not grow for ever.
+/// An output buffer that fails when it would exceed `CONFIG_BYTES_MAX`.
 struct Bounded(String);
 
 impl fmt::Write for Bounded {

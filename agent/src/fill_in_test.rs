@@ -1,4 +1,4 @@
-//! Templates in secrets and configs, and what is said of wrong ones.
+//! Tests of secret and config templates and their error messages.
 
 use std::sync::Arc;
 

@@ -1,5 +1,4 @@
-//! The commands of a task's spec that run in its container beside its own process: when it has started, and before it is
-//! stopped.
+//! Runs a task's `post_start` and `pre_stop` hooks in its container.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,16 +8,18 @@ use shoal_proto::hook::Hook;
 use crate::engine::exec::{self, Ended};
 use crate::engine::{ContainerState, Engine, EngineError, EngineResult};
 
-/// The Engine hears of a container's end a moment after that of the commands in it.
+/// Delay before inspecting the container after a failed hook. The Engine notices a container's exit slightly
+/// later than the exit of the commands in it.
 const END_PAUSE: Duration = Duration::from_millis(300);
-/// What a container keeps of its grace when its hooks have used it up.
+/// Minimum grace period that remains for the container after its `pre_stop` hooks.
 const GRACE_LEFT_MIN_MS: u64 = 1_000;
 
-/// Runs the hooks of a container that has started, until one fails. When the container itself has ended there is nothing
-/// to say of them.
+/// Runs the `post_start` hooks in order and stops at the first failure. A failure is ignored if the container
+/// itself has exited.
 ///
 /// # Errors
-/// When a hook fails, with its command and its last words, or the Engine does not answer.
+/// Fails if the Engine is unreachable or a hook fails. The error has the hook's program and the tail of its
+/// output.
 pub(crate) async fn post_start(
     engine: &Arc<dyn Engine>,
     container: &str,
@@ -36,8 +37,8 @@ pub(crate) async fn post_start(
     Ok(())
 }
 
-/// Runs the hooks of a container that is about to be stopped, one after the other whatever becomes of them, for as long as
-/// its grace lasts. Answers what is left of that, in milliseconds.
+/// Runs the `pre_stop` hooks in order, even if some fail, for at most the grace period. Returns the remaining
+/// grace period in milliseconds.
 pub(crate) async fn pre_stop(
     engine: &Arc<dyn Engine>,
     container: &str,
@@ -76,7 +77,7 @@ async fn run(engine: &Arc<dyn Engine>, container: &str, hook: &Hook) -> EngineRe
     if code == 0 {
         return Ok(());
     }
-    // Its arguments may hold a password.
+    // Report only the program, because the arguments may contain a password.
     let program = hook.words.first().map_or("", String::as_str);
     let said = if said.is_empty() { "it said nothing" } else { &said };
     Err(EngineError::Refused(format!(

@@ -1,4 +1,4 @@
-//! Hooks over the fake Engine.
+//! Tests of the hooks against the fake Engine.
 
 use std::sync::Arc;
 

@@ -1,50 +1,51 @@
-//! This node's identity where it differs from any daemon's: an order to join is agreed with what is there, or another
-//! membership is to be given up first. It writes the identity folder and nothing else.
+//! The agent-specific parts of `join` and `reconnect`: checks a request against the stored identity and
+//! obtains a node certificate. Writes only to the identity directory.
 
 use shoal_daemon::home::{Home, HomeError, Member};
 use shoal_daemon::order::{FormerMembership, JoinOrder, ReconnectOrder};
 use shoal_proto::id::ClusterId;
 use shoal_proto::identity::{self, Applicant, Joined, Membership, Role, dial_pinned};
 
-/// The identity cannot be had.
+/// An error in loading or obtaining the node's identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// On disk, or not given by a manager.
+    /// The identity store failed, or a manager did not issue a certificate.
     #[error(transparent)]
     Home(#[from] HomeError),
-    /// Another membership stands in the way.
+    /// The host already belongs to a different cluster.
     #[error(
         "this host is node {node} of cluster {here}; the token is of cluster {there}: leave the one first \
          (`shoal-agent leave`), or give it up with --reset"
     )]
     Other {
-        /// Our node.
+        /// The host's current node id.
         node: String,
-        /// Our cluster.
+        /// The host's current cluster.
         here: ClusterId,
-        /// The token's cluster, or its authority where nobody answers for it.
+        /// The id of the token's cluster, or its CA digest if the manager is unreachable.
         there: String,
     },
-    /// The certificate names no node.
+    /// The certificate contains no node id.
     #[error("the certificate in the identity folder names no node: join again with --reset")]
     NoNode,
 }
 
-/// What an order to join led to.
+/// The result of a join request.
 #[derive(Debug)]
 pub enum Joining {
-    /// It is a member of that cluster already.
+    /// The host is already a node of that cluster.
     Already,
-    /// It became one.
+    /// The host has joined. Holds the new membership and any warnings.
     New(Box<Member>, Vec<String>),
-    /// Another membership must be ended first, which was asked for.
+    /// The request has `--reset`, and the caller must end the current membership first.
     GiveUpFirst,
 }
 
-/// Carries out an order to join as far as an identity.
+/// Obtains and stores the identity for a join request, unless the host already has one.
 ///
 /// # Errors
-/// When another membership stands in the way, or the manager is refused or refuses.
+/// Fails if the host belongs to another cluster, the manager cannot be verified, or the manager rejects the
+/// request.
 pub async fn join(home: &Home, order: &JoinOrder) -> Result<Joining, IdentityError> {
     let folder = &home.folder;
     if let Some(here) = folder.membership(home.machine).map_err(HomeError::from)? {
@@ -70,10 +71,10 @@ pub async fn join(home: &Home, order: &JoinOrder) -> Result<Joining, IdentityErr
     Ok(Joining::New(Box::new(member), warnings))
 }
 
-/// Gets a certificate for this node from the manager that `order` names. Writes nothing.
+/// Requests a certificate for this node from the manager that `order` names. Does not store it.
 ///
 /// # Errors
-/// When the manager belongs to another cluster, or refuses.
+/// Fails if the manager belongs to another cluster or rejects the request.
 pub async fn reconnect(home: &Home, order: &ReconnectOrder) -> Result<Joined, IdentityError> {
     let current = home.load()?.ok_or(IdentityError::NoNode)?.credentials;
     let applicant = Applicant {
@@ -90,7 +91,7 @@ pub async fn reconnect(home: &Home, order: &ReconnectOrder) -> Result<Joined, Id
     Ok(joined)
 }
 
-/// Names both clusters; the token's by its id where somebody answers for it.
+/// Builds the error for a token of another cluster. Contacts the manager to learn that cluster's id.
 async fn other(here: &Membership, order: &JoinOrder) -> IdentityError {
     let there = match dial_pinned(&order.address, order.token.root(), None).await {
         Ok(pinned) => pinned.cluster.to_string(),

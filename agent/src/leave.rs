@@ -1,5 +1,5 @@
-//! The end of a membership: how long it waits until nothing of the cluster is on this host, and what it says of the rest.
-//! Removes nothing itself.
+//! Waits for the cleanup when a node leaves its cluster, and describes any leftovers. The event loop does the
+//! cleanup itself.
 
 use std::time::Duration;
 
@@ -9,37 +9,37 @@ use tokio::sync::watch;
 use crate::agent::Progress;
 use crate::engine::LABEL_CLUSTER;
 
-/// Whether anything of the cluster is left on this host.
+/// Whether all of the cluster's containers, networks and files were removed from this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cleared {
-    /// Nothing.
+    /// All were removed.
     Yes,
-    /// Something, as far as it is known.
+    /// Some remain, or the Engine is unreachable and the result is unknown.
     No,
 }
 
-/// How long the end of a membership waits.
+/// Timeouts for the cleanup when a node leaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Patience {
-    /// For containers, networks and files to go; a stop has its own grace.
+    /// Total time for removing containers, networks and files. Each container stop has its own grace period.
     all_ms: u64,
-    /// While the Engine does not answer.
+    /// Time to wait while the Engine is unreachable.
     silence_ms: u64,
 }
 
-/// Where the host stays a member rather than leave something behind.
+/// Timeouts for a graceful leave, which fails and keeps the membership if the cleanup is incomplete.
 pub const ORDERLY: Patience = Patience {
     all_ms: 120_000,
     silence_ms: 15_000,
 };
-/// Where it leaves in any case.
+/// Timeouts for a forced leave, which succeeds even if the cleanup is incomplete.
 pub const FORCED: Patience = Patience {
     all_ms: 10_000,
     silence_ms: 3_000,
 };
 
 impl Patience {
-    /// Waits until nothing is left, at most so long.
+    /// Waits until the cleanup is complete or a timeout expires.
     pub async fn wait(self, mut progress: watch::Receiver<Progress>) -> Cleared {
         let gone = async {
             loop {
@@ -62,7 +62,7 @@ impl Patience {
     }
 }
 
-/// What is left, and how it is removed by hand.
+/// Returns a message that describes the leftovers and gives the `docker` commands that remove them.
 #[must_use]
 pub fn left(progress: &Progress, cluster: ClusterId) -> String {
     let what = match (progress.engine_answers, progress.containers) {

@@ -1,4 +1,5 @@
-//! Starts the program: reads the command line, runs the daemon or hands an order to it, turns the end into an exit code.
+//! Entry point of `shoal-agent`. Parses the command line, then runs the daemon or sends a request to the
+//! running daemon.
 
 use std::process::ExitCode;
 
@@ -14,7 +15,7 @@ use shoal_daemon::local_client::{CallError, DaemonClient, JoinWish};
 use shoal_daemon::order::LeaveOrder;
 use shoal_daemon::program::{exit_code, log_to_stderr, stopped_by_signal, warn};
 
-/// Enough: the work is the Engine's.
+/// Two threads are enough, because the Engine does the heavy work.
 const WORKER_THREADS: usize = 2;
 
 fn main() -> ExitCode {

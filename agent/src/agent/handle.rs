@@ -1,4 +1,4 @@
-//! What others have of a running loop: what they may say to it, what it tells the managers, and how far it is.
+//! The interface to a running event loop: commands go in, status reports and progress come out.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -12,77 +12,77 @@ use crate::reporter::Reporter;
 use crate::shutdown::ShutdownProgress;
 use crate::task::ShutdownPhase;
 
-/// Something the managers said.
+/// A command for the event loop. All but `HostShutdown` come from a manager.
 #[derive(Debug)]
 pub enum Word {
-    /// A set of assignments or a change.
+    /// Applies a complete or incremental assignment update.
     Update(Box<Update>),
-    /// An unknown task is to go.
+    /// Removes a task that is not in the assignments.
     Remove(TaskId),
-    /// An unknown task stays.
+    /// Keeps a task that is not in the assignments.
     Keep(TaskId),
-    /// A session began: its epoch.
+    /// Records the epoch of a new session.
     Session(u64),
-    /// Everything of this cluster is to go from this node.
+    /// Removes all of the cluster's containers, networks and files from this node.
     RemoveAll,
     /// The host is shutting down. Sent by the daemon, not by a manager.
     HostShutdown(ShutdownPhase),
 }
 
-/// What is shared with the session: reports going up, and how far this node is.
+/// Status reports that the loop queues and the session sends to the manager.
 #[derive(Default)]
 pub struct Outbox {
     reporter: Mutex<Reporter>,
-    /// Rings when there is something new.
+    /// Notified when there may be new reports.
     pub bell: Notify,
 }
 
 impl Outbox {
-    /// The reports.
+    /// Locks the report queue.
     pub fn reporter(&self) -> MutexGuard<'_, Reporter> {
         self.reporter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// How far this node is, for heartbeats and for whoever waits.
+/// A summary of the node's state, for heartbeats and for callers that wait on a condition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Newest set that was obeyed.
+    /// Version of the newest accepted assignment set.
     pub seen: SetIndex,
-    /// Index of the newest set whose networks the kernel holds.
+    /// Raft index of the newest assignment set for which the kernel's network is configured.
     pub applied: u64,
-    /// Containers of this cluster on this node.
+    /// Number of this cluster's containers on the node.
     pub containers: usize,
-    /// Tasks that run.
+    /// Number of running tasks.
     pub running: usize,
-    /// Whether the Engine answers.
+    /// Whether the Engine responds and the container cache is in sync with it.
     pub engine_answers: bool,
-    /// Nothing of the cluster is left on this host: no container, no network, no file.
+    /// Whether the node is leaving and all of the cluster's containers, networks and files are removed.
     pub cleared: bool,
-    /// What of the network is worth telling.
+    /// The status of the node's network.
     pub network: Told,
     /// Set while the host shuts down.
     pub shutdown: Option<ShutdownProgress>,
 }
 
-/// Speaks to a running loop. Cheap to clone.
+/// A handle to a running event loop. Cheap to clone.
 #[derive(Clone)]
 pub struct AgentHandle {
     pub(super) words: mpsc::UnboundedSender<Word>,
-    /// What goes up.
+    /// Reports for the manager.
     pub outbox: Arc<Outbox>,
-    /// How far the node is.
+    /// The node's current progress.
     pub progress: watch::Receiver<Progress>,
-    /// How the other nodes are reached.
+    /// Results of the reachability probes to other nodes.
     pub probes: Probes,
-    /// How far encryption is.
+    /// The status of WireGuard encryption.
     pub sealed: watch::Receiver<wireguard::Told>,
 }
 
 impl AgentHandle {
-    /// Passes on what a manager said.
+    /// Queues a command for the loop.
     pub fn say(&self, word: Word) {
-        // The loop outlives every session.
+        // The loop outlives every session, so the error can be ignored.
         self.words.send(word).ok();
     }
 }

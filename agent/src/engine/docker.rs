@@ -1,8 +1,11 @@
-//! A real Docker Engine, API 1.41 or later, through its unix socket. Nothing is decided here.
+//! The `Engine` implementation for a real Docker Engine (API 1.41 or later), which it reaches through a Unix
+//! socket with the bollard client.
 //!
-//! Facts this stands on: the client never sends an API version, so the Engine answers with its newest; it keeps no
-//! idle connections, so every call proves that the Engine still accepts; its enums have no fallback, so words that
-//! matter are read as text where the client lets us.
+//! The code relies on three properties of bollard:
+//!
+//! - It sends no API version, so the Engine responds in its newest version.
+//! - It keeps no idle connections, so each successful call proves that the Engine still accepts connections.
+//! - Its enums fail to parse unknown values, so important fields are read as strings where possible.
 
 mod auth;
 mod create;
@@ -41,28 +44,29 @@ use super::{
     Observed, Resolved, Usage, VolumePlan, VolumeSeen,
 };
 
-/// Longest wait for an answer to a call that does not stop, pull or stream.
+/// Timeout for calls other than stops, pulls and streams.
 const CALL_TIMEOUT_S: u64 = 60;
-/// The Engine's own network, made anew with every start that keeps no container running.
+/// The Engine's default network. The Engine recreates it at each start that keeps no container running.
 const DEFAULT_BRIDGE: &str = "bridge";
 
-/// A Docker Engine behind a unix socket.
+/// A client for the Docker Engine on a Unix socket.
 pub struct DockerEngine {
     socket: PathBuf,
     client: OnceLock<Docker>,
     api: Mutex<Option<(u32, u32)>>,
     /// The Engine's default log driver. Cleared with each event subscription, which follows every Engine restart.
     log_driver: Mutex<Option<String>>,
-    /// Held from the look for a network to its making: an Engine takes a second network of the same name.
+    /// Held from the lookup of a network until its creation, because the Engine accepts duplicate network
+    /// names.
     making_network: tokio::sync::Mutex<()>,
-    /// Shared by whoever starts a container; for itself while two volumes change places.
+    /// Held for reading while a container starts, and for writing while two volumes swap their contents.
     starting: tokio::sync::RwLock<()>,
-    /// The file that lists the images which this client pulled. Without one, nothing is pruned.
+    /// The file that lists the images which this client pulled. Without it, no image is pruned.
     pull_ledger: Option<tokio::sync::Mutex<PathBuf>>,
 }
 
 impl DockerEngine {
-    /// An Engine at `unix:///path` or `/path`. It need not be there yet.
+    /// Creates a client for the socket at `unix:///path` or `/path`. The socket need not exist yet.
     #[must_use]
     pub fn new(address: &str) -> Self {
         let path = address.strip_prefix("unix://").unwrap_or(address);
@@ -86,13 +90,14 @@ impl DockerEngine {
         }
     }
 
-    /// Where its socket is.
+    /// Returns the path of the Engine's socket.
     #[must_use]
     pub fn socket(&self) -> &Path {
         &self.socket
     }
 
-    /// The same Engine for whoever outlives this value.
+    /// Returns a new client for the same socket, for streams and tasks that outlive `self`. It shares no
+    /// locks or caches with `self`.
     fn anew(&self) -> Self {
         Self::new(&self.socket.to_string_lossy())
     }
@@ -108,12 +113,12 @@ impl DockerEngine {
         Ok(self.client.get_or_init(|| client).clone())
     }
 
-    /// The same client with another limit to its patience.
+    /// Returns the bollard client with a different request timeout.
     fn patient(&self, wait: Duration) -> EngineResult<Docker> {
         Ok(self.client()?.with_timeout(wait))
     }
 
-    /// Our word for the client's error.
+    /// Converts a bollard error into an `EngineError`.
     fn refine(&self, error: ClientError) -> EngineError {
         match error {
             ClientError::DockerResponseServerError { status_code, message } => match status_code {
@@ -130,10 +135,10 @@ impl DockerEngine {
         }
     }
 
-    /// Whether a request succeeded, for callers that do not need the response body.
+    /// Converts a response into success or failure, for callers that do not need the body.
     ///
-    /// bollard rejects some valid bodies, such as a volume whose plugin returns a `Status`. It parses only the bodies of
-    /// successful responses, so a parse error means success.
+    /// bollard rejects some valid bodies, such as a volume for which the plugin returns a `Status`. It parses
+    /// only the bodies of successful responses, so a parse error means success.
     fn succeeded<T>(&self, response: Result<T, ClientError>) -> EngineResult<()> {
         match response {
             Ok(_) | Err(ClientError::JsonDataError { .. }) => Ok(()),
@@ -153,7 +158,7 @@ impl DockerEngine {
         Ok(driver)
     }
 
-    /// The Engine's API version as it was when it was last asked.
+    /// Returns the Engine's API version, from the cache if possible.
     async fn api(&self) -> EngineResult<(u32, u32)> {
         let known = *self.api.lock().unwrap_or_else(PoisonError::into_inner);
         match known {
@@ -162,7 +167,8 @@ impl DockerEngine {
         }
     }
 
-    /// Asks it again: an Engine may have been replaced by another version.
+    /// Fetches the API version and refreshes the cache, since the Engine may have been upgraded. Fails if the
+    /// version is below `API_MIN`.
     async fn ask_api(&self) -> EngineResult<(u32, u32)> {
         let version = self.client()?.version().await;
         let version = version.map_err(|error| self.refine(error))?;
@@ -180,7 +186,7 @@ impl DockerEngine {
     }
 }
 
-/// An error with all its causes, in one line.
+/// Formats an error and its chain of sources on one line.
 fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -221,7 +227,8 @@ impl Engine for DockerEngine {
         let found = self.client()?.inspect_network(DEFAULT_BRIDGE, None).await;
         match found.map_err(|error| self.refine(error)) {
             Ok(network) => Ok(network.id.unwrap_or_default()),
-            // An Engine run with `bridge: none`: its restarts go unnoticed, its containers' ends count as their own.
+            // The Engine runs with `bridge: none`. Its restarts cannot be detected, so the exits that they
+            // cause are attributed to the containers.
             Err(EngineError::Missing(_)) => Ok("no default bridge".to_owned()),
             Err(error) => Err(error),
         }
@@ -325,7 +332,7 @@ impl Engine for DockerEngine {
 
     async fn start(&self, container: &str) -> EngineResult<()> {
         let _starts = self.starting.read().await;
-        // A 304 (it runs already) is no error for the client.
+        // bollard treats 304 (already running) as success.
         self.client()?
             .start_container(container, None)
             .await

@@ -1,4 +1,5 @@
-//! The Docker client against a mock Engine, for responses that need a plugin, a token server or another kind of host.
+//! Tests of the Docker client against a mock Engine, for responses that need a plugin, a token server or
+//! another kind of host.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,7 +13,7 @@ use super::DockerEngine;
 use crate::engine::{ContainerPlan, Credentials, Engine as _, Networks, plan, support};
 use crate::testing::{assigned, cluster, facts};
 
-/// A part of the request line, and the status and body of the response.
+/// A substring of the request line, and the status and body of the response.
 type Route = (&'static str, u16, Value);
 
 /// The decoded `X-Registry-Auth` header and the body of a request.
@@ -29,7 +30,8 @@ struct MockEngine {
 }
 
 impl MockEngine {
-    /// The first matching route wins. Other requests get the responses of a supported Engine.
+    /// Starts the mock. The first matching route wins, and other requests get the responses of a supported
+    /// Engine.
     fn start(mut routes: Vec<Route>) -> Self {
         routes.extend([
             (
@@ -102,7 +104,8 @@ async fn auth_of_pull(username: &str, password: &str) -> Value {
 
 #[tokio::test]
 async fn passwords_reach_the_engine_in_base64url() {
-    // Three in a row, so that one of them falls on the last byte of a base64 group.
+    // Each special character appears three times in a row, so that one falls on the last byte of a base64
+    // group.
     for password in ["abc8Q~madeup", "~~~", "???", ">>>", "pässwört"] {
         assert_eq!(auth_of_pull("ci1", password).await["password"], password);
     }

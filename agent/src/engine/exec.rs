@@ -1,4 +1,4 @@
-//! A command that runs in a container beside the container's own: its two ways in and out, and its end.
+//! Commands that run in an existing container (`docker exec`): their input, output and exit code.
 
 use std::fmt;
 use std::pin::Pin;
@@ -13,28 +13,29 @@ use tokio::io::AsyncWrite;
 
 use super::{Engine, EngineResult};
 
-/// The Engine knows the exit code a moment after the output has ended, and is asked this soon and this seldom.
+/// Initial interval for polling the exit code, which the Engine has only a moment after the output ends. It
+/// doubles up to `LOOK_LAST`.
 const LOOK_FIRST: Duration = Duration::from_millis(10);
 const LOOK_LAST: Duration = Duration::from_secs(1);
-/// What is kept of the output of a command that somebody waits for, in bytes.
+/// Number of trailing output bytes that `run` keeps.
 const TOLD_MAX: usize = 1_000;
 
-/// A command that was started. Its exit code is asked for when the output has ended.
+/// A started command. Fetch its exit code after the output has ended.
 pub struct Execution {
-    /// The Engine's id for it.
+    /// The Engine's exec id.
     pub id: String,
-    /// What it says; ends at once for one that is tied to nobody.
+    /// The command's output. Empty for a detached command.
     pub output: BoxStream<'static, EngineResult<Output>>,
-    /// What it reads; none when it reads nothing. Shut down, it is at its end.
+    /// The command's standard input, or `None` if it has none. Shutting it down sends EOF.
     pub input: Option<Pin<Box<dyn AsyncWrite + Send>>>,
 }
 
-/// A piece of what a command says.
+/// A chunk of a command's output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Output {
-    /// On standard error; what has a terminal says all on the other.
+    /// Whether the chunk is from stderr. With a terminal, all output is on stdout.
     pub stderr: bool,
-    /// The bytes, as they came.
+    /// The raw bytes.
     pub bytes: Bytes,
 }
 
@@ -46,19 +47,19 @@ impl fmt::Debug for Execution {
     }
 }
 
-/// How a command ended that was waited for.
+/// The result of a command that ran to completion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ended {
-    /// Its exit code.
+    /// The exit code.
     pub code: i64,
-    /// The newest of what it said.
+    /// The tail of the output, with stdout and stderr combined.
     pub said: String,
 }
 
-/// Runs a command in a container to its end. Whoever waits no longer ends it.
+/// Runs a command in a container and waits for it to exit. Dropping the future terminates the command.
 ///
 /// # Errors
-/// When the Engine does not start it, loses it, or does not answer.
+/// Fails if the Engine cannot start the command, loses track of it, or is unreachable.
 pub async fn run(engine: &Arc<dyn Engine>, container: &str, command: &CommandSpec) -> EngineResult<Ended> {
     let mut execution = engine.exec(container, command).await?;
     let tied = Tied::new(engine, &execution);
@@ -73,7 +74,7 @@ pub async fn run(engine: &Arc<dyn Engine>, container: &str, command: &CommandSpe
     Ok(Ended { code, said })
 }
 
-/// A command that ends with whoever runs it.
+/// A guard that terminates a command when dropped, unless the command has exited.
 pub struct Tied {
     engine: Arc<dyn Engine>,
     id: String,
@@ -81,7 +82,7 @@ pub struct Tied {
 }
 
 impl Tied {
-    /// Ties a command that was started.
+    /// Creates a guard for a started command.
     #[must_use]
     pub fn new(engine: &Arc<dyn Engine>, execution: &Execution) -> Self {
         Self {
@@ -91,10 +92,11 @@ impl Tied {
         }
     }
 
-    /// Waits for the command itself, which may close its output and go on, and answers its exit code.
+    /// Waits for the command to exit and returns its exit code. A command may keep running after it closes
+    /// its output.
     ///
     /// # Errors
-    /// When the Engine does not know it any more, or does not answer.
+    /// Fails if the Engine no longer knows the command, or is unreachable.
     pub async fn end(mut self) -> EngineResult<i64> {
         let mut pause = LOOK_FIRST;
         loop {
@@ -110,7 +112,7 @@ impl Tied {
 
 impl Drop for Tied {
     fn drop(&mut self) {
-        // Without a runtime the agent itself is stopping: the command stays until its task ends.
+        // Without a runtime the agent is exiting. The command then runs until its task stops.
         let (false, Ok(runtime)) = (self.has_ended, tokio::runtime::Handle::try_current()) else {
             return;
         };

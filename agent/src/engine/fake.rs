@@ -1,5 +1,7 @@
-//! An Engine in memory for tests and the simulation: deterministic, with failures on demand. Its core needs no runtime
-//! and no clock; `FakeEngine` lends it to whoever wants the trait.
+//! An in-memory Engine for tests and the simulation. It is deterministic and supports failure injection.
+//!
+//! `FakeCore` holds the state and needs no async runtime or clock. `FakeEngine` adapts it to the `Engine`
+//! trait.
 
 mod exec;
 mod lend;
@@ -17,30 +19,30 @@ pub use lend::FakeEngine;
 use crate::network::way_out::WayOut;
 use crate::task::{Action, Outcome};
 
-/// Something that can be made to fail.
+/// A class of Engine calls into which a failure can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
-    /// Looking: info, instance, list, inspect, events.
+    /// Read-only calls, such as info, instance, list, inspect and events.
     Look,
-    /// Fetching an image.
+    /// Pulling an image.
     Pull,
-    /// Making a container.
+    /// Creating a container.
     Create,
-    /// Making a container, and losing the answer.
+    /// The response to a create call: the container is created, but the call fails.
     CreateAnswer,
-    /// Starting one.
+    /// Starting a container.
     Start,
-    /// Running the hooks after its start.
+    /// Running the post-start hooks.
     Hook,
-    /// Stopping one.
+    /// Stopping a container.
     Stop,
-    /// Removing one.
+    /// Removing a container or a volume.
     Remove,
-    /// Anything about networks and volumes.
+    /// Other network and volume calls.
     Other,
 }
 
-/// The Engine's state: plain data, driven by calls.
+/// The state of the fake Engine. It changes only through method calls.
 #[derive(Debug, Clone, Default)]
 pub struct FakeCore {
     containers: BTreeMap<String, FakeContainer>,
@@ -50,16 +52,16 @@ pub struct FakeCore {
     volumes: volume::FakeVolumes,
     failures: BTreeMap<Op, VecDeque<EngineError>>,
     silent: bool,
-    /// Commands beside the containers' own: their exit codes, none while they run.
+    /// Exit codes by exec id. `None` while the command runs.
     executions: BTreeMap<String, Option<i64>>,
-    /// What containers wrote.
+    /// Log output by container id.
     written: BTreeMap<String, Vec<LogChunk>>,
     made: u64,
     lives: u64,
-    /// Every call that changed something, in order: `create web.1.…`.
+    /// A log of the calls that changed state, such as `create web.1.…`.
     pub calls: Vec<String>,
     events: Vec<EngineEvent>,
-    /// Containers that are not as they were.
+    /// Ids of the containers that changed since the last `take_changed`.
     changed: BTreeSet<String>,
 }
 
@@ -70,7 +72,7 @@ struct FakeContainer {
 }
 
 impl FakeCore {
-    /// An empty Engine that has these images.
+    /// Creates an Engine with these images and no containers.
     #[must_use]
     pub fn new(images: &[&str]) -> Self {
         let images = images.iter().map(|name| (*name).to_owned()).collect();
@@ -81,22 +83,22 @@ impl FakeCore {
         }
     }
 
-    /// An image the registry has.
+    /// Adds an image to the fake registry.
     pub fn publish(&mut self, reference: &str, resolved: Resolved) {
         self.registry.insert(reference.to_owned(), resolved);
     }
 
-    /// The next such call fails; several are a queue.
+    /// Makes the next call of this class fail. Several failures are queued in order.
     pub fn fail(&mut self, op: Op, error: EngineError) {
         self.failures.entry(op).or_default().push_back(error);
     }
 
-    /// From now on every call is met with silence, or answered again.
+    /// Makes the Engine unreachable, or reachable again.
     pub fn set_silent(&mut self, silent: bool) {
         self.silent = silent;
     }
 
-    /// The Engine restarts; without live-restore its containers end.
+    /// Simulates an Engine restart. Without live-restore, all containers exit.
     pub fn restart(&mut self, live_restore: bool) {
         self.silent = false;
         if live_restore {
@@ -106,7 +108,7 @@ impl FakeCore {
         self.end_all(137);
     }
 
-    /// The host reboots: containers end, the Engine starts anew.
+    /// Simulates a host reboot: all containers exit and the Engine restarts.
     pub fn reboot(&mut self) {
         self.silent = false;
         self.lives += 1;
@@ -123,7 +125,7 @@ impl FakeCore {
         }
     }
 
-    /// A container's process ends by itself.
+    /// Makes a container's process exit with `code`.
     pub fn exit(&mut self, container: &str, code: i64) {
         let Some(one) = self.containers.get_mut(container) else {
             return;
@@ -135,7 +137,7 @@ impl FakeCore {
         self.tell(container, "die");
     }
 
-    /// What a container's health check says from now on.
+    /// Sets a container's health status.
     pub fn set_health(&mut self, container: &str, health: Health) {
         if let Some(one) = self.containers.get_mut(container) {
             one.seen.health = Some(health);
@@ -143,7 +145,7 @@ impl FakeCore {
         }
     }
 
-    /// A container writes something more.
+    /// Appends to a container's log.
     pub fn write(&mut self, container: &str, chunks: impl IntoIterator<Item = LogChunk>) {
         self.written
             .entry(container.to_owned())
@@ -151,58 +153,58 @@ impl FakeCore {
             .extend(chunks);
     }
 
-    /// All containers, by id.
+    /// Returns a copy of all containers, by id.
     #[must_use]
     pub fn containers(&self) -> BTreeMap<String, Observed> {
         self.all().map(|seen| (seen.id.clone(), seen.clone())).collect()
     }
 
-    /// The same, without a copy of them.
+    /// Iterates over all containers without copying them.
     pub fn all(&self) -> impl Iterator<Item = &Observed> {
         self.containers.values().map(|one| &one.seen)
     }
 
-    /// One container.
+    /// Returns the container with this id.
     #[must_use]
     pub fn container(&self, id: &str) -> Option<&Observed> {
         self.containers.get(id).map(|one| &one.seen)
     }
 
-    /// What a container was made from.
+    /// Returns the plan from which a container was created.
     #[must_use]
     pub fn plan_of(&self, container: &str) -> Option<&ContainerPlan> {
         self.containers.get(container).map(|one| &one.plan)
     }
 
-    /// Whether it answers.
+    /// Returns whether the Engine is reachable.
     #[must_use]
     pub fn answers(&self) -> bool {
         !self.silent
     }
 
-    /// Its present life; none while it is silent.
+    /// Returns the Engine's instance id, or `None` while it is unreachable.
     #[must_use]
     pub fn instance(&self) -> Option<String> {
         (!self.silent).then(|| format!("life-{}", self.lives))
     }
 
-    /// Networks that are there.
+    /// Returns the names of the existing networks.
     #[must_use]
     pub fn network_names(&self) -> Vec<String> {
         self.networks.keys().cloned().collect()
     }
 
-    /// Events since the last call.
+    /// Returns the events since the last call.
     pub fn take_events(&mut self) -> Vec<EngineEvent> {
         std::mem::take(&mut self.events)
     }
 
-    /// Containers that came, went or changed since the last call.
+    /// Returns the ids of the containers that were created, changed or removed since the last call.
     pub fn take_changed(&mut self) -> BTreeSet<String> {
         std::mem::take(&mut self.changed)
     }
 
-    /// Carries out an agent's action at once; `plan` is what a preparation makes.
+    /// Executes an agent action synchronously. `plan` is the container that `Action::Prepare` creates.
     pub fn perform(&mut self, action: &Action, plan: Option<ContainerPlan>) -> Outcome {
         let done = |result: EngineResult<()>| result.map_or_else(Outcome::Failed, |()| Outcome::Done);
         match action {
@@ -344,10 +346,10 @@ impl FakeCore {
         Ok(())
     }
 
-    /// Removes a container, running or not, as by hand.
+    /// Removes a container even if it is running, like `docker rm -f`.
     ///
     /// # Errors
-    /// When such a failure was asked for.
+    /// Fails if a failure was injected or the Engine is unreachable.
     pub fn remove(&mut self, container: &str) -> EngineResult<()> {
         self.answer(Op::Remove)?;
         self.tell(container, "destroy");

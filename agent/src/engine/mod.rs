@@ -1,6 +1,15 @@
-//! The Engine in our words: what an agent asks of it and what it sees there.
+//! The agent's interface to the Docker Engine: the `Engine` trait and the types that it accepts and returns.
 //!
-//! Nothing here decides, and nothing here knows which Engine it is: `docker` speaks to a real one, `fake` plays one.
+//! ```text
+//! assignment --plan()--> ContainerPlan --Engine::create--> container
+//! container  --Engine::list, inspect, events--> Listed, Observed, EngineEvent
+//! ```
+//!
+//! There are two implementations. `docker` calls a real Engine, and `fake` simulates one in memory. Neither
+//! decides which containers should run; that is the job of the reconciler.
+//!
+//! Every call is idempotent, so a caller can retry after a lost response or an agent restart. Containers and
+//! networks are identified by labels, and the agent modifies only those with its cluster's id.
 
 pub mod docker;
 pub mod exec;
@@ -36,48 +45,48 @@ pub use volume::{LABEL_CARRIER, LABEL_STAGED, Maker, VolumeSeen, VolumeUser};
 pub use shoal_proto::usage::Usage;
 pub use template::Values;
 
-/// Label with the cluster's id: nothing without it is ever touched.
+/// Label with the cluster's id. The agent never modifies a container or network without it.
 pub const LABEL_CLUSTER: &str = "io.shoal.cluster";
 /// Label with the node's id.
 pub const LABEL_NODE: &str = "io.shoal.node";
 /// Label with the task's id.
 pub const LABEL_TASK: &str = "io.shoal.task";
-/// Label with the node's epoch in which the container was made.
+/// Label with the node's session epoch when the container was created.
 pub const LABEL_EPOCH: &str = "io.shoal.epoch";
-/// Label with the boot of the host in which the container was made.
+/// Label with the host's boot id when the container was created.
 pub const LABEL_BOOT: &str = "io.shoal.boot";
 /// Label with the revision's id.
 pub const LABEL_REVISION: &str = "io.shoal.revision";
-/// Label with the id of a network of the cluster.
+/// Label with the id of a cluster network.
 pub const LABEL_NETWORK: &str = "io.shoal.network";
 
-/// Oldest Engine API an agent works with.
+/// The oldest Engine API version that the agent supports.
 pub const API_MIN: (u32, u32) = (1, 41);
 
-/// Why the Engine did not do what it was asked.
+/// An error from an Engine call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EngineError {
-    /// No answer: says nothing about any container.
+    /// The Engine did not respond. This implies no change in any container's state.
     #[error("engine does not answer: {0}")]
     Silent(String),
-    /// The thing does not exist there.
+    /// The object does not exist.
     #[error("{0}")]
     Missing(String),
-    /// Something is in the way.
+    /// The request conflicts with an existing object or its state.
     #[error("{0}")]
     Conflict(String),
-    /// Any other answer, in the Engine's or the registry's own words.
+    /// Any other failure, with the message from the Engine or the registry.
     #[error("{0}")]
     Refused(String),
-    /// The Engine is too old for anything.
+    /// The Engine's API is older than `API_MIN`.
     #[error(
         "Docker Engine {version} (API {has}) is too old: upgrade to API {}.{} (Docker 20.10) or newer, then restart \
          shoal-agent", API_MIN.0, API_MIN.1
     )]
     Outdated {
-        /// Its own version.
+        /// The Engine's version.
         version: String,
-        /// Its API version.
+        /// The Engine's API version.
         has: String,
     },
     /// The Engine runs in rootless mode, where the agent cannot reach its networks or share secret files with it.
@@ -85,57 +94,58 @@ pub enum EngineError {
         "the Docker Engine is rootless, which Shoal does not support: run the Engine as root, then restart shoal-agent"
     )]
     Rootless,
-    /// The Engine is too old for something the task asks for.
+    /// The Engine is too old for a feature that the task uses.
     #[error("engine API {has} cannot do {what}: needs API {needs}")]
     TooOld {
-        /// What was asked for.
+        /// The name of the feature.
         what: String,
         /// The Engine's API version.
         has: String,
-        /// The first version that can.
+        /// The first API version that supports the feature.
         needs: String,
     },
 }
 
 impl EngineError {
-    /// Whether trying again later may help without anybody changing anything.
+    /// Returns whether the Engine did not respond, in which case a later retry may succeed without
+    /// intervention.
     #[must_use]
     pub fn is_silence(&self) -> bool {
         matches!(self, Self::Silent(_))
     }
 
-    /// Whether the agent cannot work with this Engine at all.
+    /// Returns whether the agent cannot work with this Engine at all.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
         matches!(self, Self::Outdated { .. } | Self::Rootless)
     }
 }
 
-/// What an Engine answers.
+/// The result of an Engine call.
 pub type EngineResult<T> = Result<T, EngineError>;
 
-/// What an Engine and its host are.
+/// Properties of the Engine and its host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EngineInfo {
-    /// The host's name as the Engine sees it.
+    /// The hostname that the Engine reports.
     pub hostname: String,
-    /// `linux`.
+    /// Operating system, such as `linux`.
     pub os: String,
-    /// `x86_64`, …
+    /// CPU architecture, such as `x86_64`.
     pub arch: String,
-    /// Cores.
+    /// Number of CPU cores.
     pub cpus: u64,
-    /// Bytes.
+    /// Total memory of the host.
     pub memory_bytes: u64,
-    /// Version, such as `20.10.24`.
+    /// Engine version, such as `20.10.24`.
     pub version: String,
     /// API version, such as `1.41`.
     pub api: String,
-    /// `engine.labels.*`.
+    /// The Engine's labels, which constraints match as `engine.labels.*`.
     pub labels: BTreeMap<String, String>,
-    /// `Log/…`, `Volume/…`, `Network/…`.
+    /// Installed plugins, as `Log/NAME`, `Volume/NAME` or `Network/NAME`.
     pub plugins: Vec<String>,
-    /// Keeps containers running while it restarts.
+    /// Whether containers keep running while the Engine restarts.
     pub live_restore: bool,
     /// The directory with the images, containers and volumes.
     pub root_dir: String,
@@ -144,15 +154,15 @@ pub struct EngineInfo {
 /// User name and password for one registry.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
-    /// `registry.example:5000`, or `docker.io`.
+    /// The registry's host, such as `registry.example:5000` or `docker.io`.
     pub host: String,
-    /// Who.
+    /// User name, or `<token>` if the password is an identity token.
     pub username: String,
     /// Password or token.
     pub password: String,
 }
 
-/// The password never shows in a log.
+/// Omits the password, so that it never appears in a log.
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Credentials")
@@ -162,84 +172,84 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// Where a container is.
+/// The lifecycle state of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ContainerState {
-    /// Made, never started.
+    /// Created but never started.
     Created,
-    /// Running, or paused by hand: its processes are there.
+    /// Running or paused.
     Running,
     /// Being removed.
     Removing,
-    /// Ended.
+    /// Exited or dead.
     Exited,
 }
 
-/// What its health check says.
+/// The status of a container's health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Health {
-    /// Not decided yet.
+    /// The check has no result yet.
     Starting,
-    /// Holds.
+    /// The check passes.
     Healthy,
-    /// Does not hold: the last output of the check.
+    /// The check fails. Holds a message with its last output.
     Unhealthy(String),
 }
 
-/// One container as the Engine shows it.
+/// The result of inspecting a task's container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observed {
-    /// The Engine's id.
+    /// The container id.
     pub id: String,
-    /// Name.
+    /// The container name, without the leading slash.
     pub name: String,
-    /// The task it was made for.
+    /// The task that the container belongs to.
     pub task: TaskId,
-    /// The service's name, as labelled.
+    /// The service name from the container's labels.
     pub service: String,
-    /// Boot of the host in which it was made.
+    /// The host's boot id when the container was created.
     pub boot: String,
-    /// Where it is.
+    /// The lifecycle state.
     pub state: ContainerState,
-    /// Health; none without a check.
+    /// The health status. `None` without a health check, or after the container has exited.
     pub health: Option<Health>,
-    /// Set once it ended.
+    /// The exit code, once the container has exited.
     pub exit_code: Option<i64>,
-    /// A process of it was killed for lack of memory.
+    /// Whether the OOM killer killed a process in the container.
     pub oom_killed: bool,
-    /// Bytes of memory it may use; zero means all the node has.
+    /// The memory limit. Zero means unlimited.
     pub memory_limit_bytes: u64,
-    /// The Engine's words about a failed start.
+    /// The Engine's error message if the container failed to start.
     pub error: String,
-    /// When it ended.
+    /// The exit time, once the container has exited.
     pub finished_at: Option<Timestamp>,
-    /// Address on each network, by the network's name; empty while not running.
+    /// The container's address on each network, by network name. Empty unless it is running.
     pub addresses: BTreeMap<String, IpAddr>,
-    /// Published by the Engine: container port and node port.
+    /// The ports that the Engine publishes, as pairs of container port and host port.
     pub host_ports: Vec<(u16, u16)>,
-    /// Its first process; none while it does not run.
+    /// The host pid of the main process. `None` unless the container is running.
     pub pid: Option<u32>,
-    /// Its default route, by its own namespace.
+    /// The default route in the container's network namespace.
     pub way_out: WayOut,
     /// The names of the volumes that it mounts.
     pub volumes: Vec<String>,
 }
 
-/// One line of the list by label: enough to see whether an inspection is worth it.
+/// An entry of the container list, with enough detail to decide whether the container needs an inspection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
-    /// The Engine's id.
+    /// The container id.
     pub id: String,
-    /// The task it was made for.
+    /// The task that the container belongs to.
     pub task: TaskId,
-    /// Where it is.
+    /// The lifecycle state.
     pub state: ContainerState,
-    /// The word in the list: `healthy`, `unhealthy`, `starting`, or empty.
+    /// `healthy`, `unhealthy`, `starting`, or empty without a health check.
     pub health: String,
 }
 
 impl Listed {
-    /// Whether the list says something else than the last look did.
+    /// Returns whether the state or health differs from the last inspection, or there has been none.
     #[must_use]
     pub fn differs(&self, known: Option<&Observed>) -> bool {
         let Some(known) = known else {
@@ -255,131 +265,133 @@ impl Listed {
     }
 }
 
-/// A network to be there.
+/// The desired configuration of a bridge network on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkPlan {
-    /// Name on the Engine.
+    /// The network's name on the Engine.
     pub name: String,
-    /// Labels, ours among them.
+    /// The user's labels and Shoal's ownership labels.
     pub labels: BTreeMap<String, String>,
-    /// Options of the bridge.
+    /// Options for the bridge driver.
     pub options: BTreeMap<String, String>,
-    /// No way out.
+    /// Whether the network has no external connectivity.
     pub internal: bool,
-    /// Its addresses, the same on all nodes.
+    /// The network's subnet, which is the same on all nodes.
     pub subnet: Option<Subnet>,
-    /// This node's part of them: the first is the gateway, the others are for containers started by hand.
+    /// This node's block of the subnet. The first address is the gateway, and the others are for standalone
+    /// containers.
     pub block: Option<Subnet>,
-    /// In which it has IPv6 addresses beside those; none where it has IPv4 ones alone.
+    /// The IPv6 prefix of a dual-stack network. `None` for IPv4 only.
     pub prefix: Option<Prefix>,
-    /// Name of the bridge in the kernel.
+    /// The name of the bridge device.
     pub bridge: String,
-    /// Largest packet, bytes; none leaves it to the Engine.
+    /// The MTU in bytes. `None` uses the Engine's default.
     pub mtu: Option<u32>,
-    /// Which tunnel its packets take.
+    /// Whether the network uses the plain or the encrypted tunnel.
     pub secrecy: Secrecy,
 }
 
-/// A network of ours on the Engine.
+/// A cluster network that exists on the Engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkSeen {
-    /// Name on the Engine.
+    /// The network's name on the Engine.
     pub name: String,
-    /// The cluster's id for it.
+    /// The network's id in the cluster.
     pub network: String,
 }
 
-/// A volume to be there.
+/// The desired configuration of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VolumePlan {
-    /// Name.
+    /// The volume's name on the Engine.
     pub name: String,
-    /// Driver; empty means `local`.
+    /// The volume driver. Empty means `local`.
     pub driver: String,
-    /// Options of the driver.
+    /// Options for the driver.
     pub options: BTreeMap<String, String>,
-    /// Labels.
+    /// Labels to set when the volume is created.
     pub labels: BTreeMap<String, String>,
 }
 
-/// Something happened to a container of ours.
+/// An Engine event for a task's container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngineEvent {
-    /// The container.
+    /// The container id.
     pub container: String,
-    /// The task it was made for.
+    /// The task that the container belongs to.
     pub task: TaskId,
-    /// The Engine's word: `start`, `die`, `destroy`, `health_status: healthy`, …
+    /// The event's action, such as `start`, `die`, `destroy` or `health_status: healthy`.
     pub what: String,
 }
 
-/// Which lines of a container's output.
+/// Selects the log lines to read from a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogQuery {
-    /// Go on with new lines.
+    /// Whether to keep streaming new lines.
     pub follow: bool,
-    /// Only so many from the end; none means all.
+    /// Number of lines from the end of the log. `None` means all.
     pub tail: Option<u64>,
-    /// Only from then on, in seconds since the epoch; zero means all.
+    /// Earliest time, in seconds since the Unix epoch. Zero means no limit.
     pub since_s: u64,
-    /// Standard output.
+    /// Whether to include stdout.
     pub stdout: bool,
-    /// Standard error.
+    /// Whether to include stderr.
     pub stderr: bool,
 }
 
-/// One piece of a container's output.
+/// A chunk of a container's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogChunk {
-    /// From standard error.
+    /// Whether the chunk is from stderr.
     pub stderr: bool,
-    /// RFC 3339 time by the Engine; empty where it gave none.
+    /// The Engine's RFC 3339 timestamp, or empty if it sent none.
     pub time: String,
-    /// The bytes, as they came.
+    /// The raw bytes, without the timestamp.
     pub bytes: bytes::Bytes,
 }
 
-/// What a registry says about an image reference.
+/// The result of resolving an image reference in its registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolved {
-    /// `sha256:…`
+    /// The manifest digest, as `sha256:…`.
     pub digest: String,
-    /// What it was built for.
+    /// The platforms that the image was built for.
     pub platforms: Vec<Platform>,
 }
 
-/// What an agent asks of an Engine. Every call is safe to repeat.
+/// The operations that the agent needs from a container engine. Every call is safe to retry.
 #[async_trait]
 pub trait Engine: Send + Sync + 'static {
-    /// What it and its host are.
+    /// Returns the properties of the Engine and its host.
     async fn info(&self) -> EngineResult<EngineInfo>;
 
-    /// A word that changes when the Engine restarts without keeping containers running. It is asked over a new
-    /// connection: an Engine that is going down does not answer it.
+    /// Returns an id that changes when the Engine restarts without keeping its containers running. The call
+    /// uses a new connection, so it fails while the Engine is shutting down.
     async fn instance(&self) -> EngineResult<String>;
 
-    /// Containers with the cluster's label.
+    /// Lists the containers with the cluster's label.
     async fn list(&self, cluster: ClusterId) -> EngineResult<Vec<Listed>>;
 
-    /// One container; none when it is not there or not one of ours.
+    /// Inspects a container. Returns `None` if it does not exist or does not belong to a task.
     async fn inspect(&self, container: &str) -> EngineResult<Option<Observed>>;
 
-    /// Name of a running container, ours or not, that has this port of the node published; none when there is none.
+    /// Returns the name of any running container, task or not, that publishes this host port.
     async fn publisher(&self, protocol: Protocol, port: u16) -> EngineResult<Option<String>>;
 
-    /// What happens to the cluster's containers from now on. Ends when the Engine does.
+    /// Subscribes to events of the cluster's containers. The stream ends when the Engine stops.
     async fn events(&self, cluster: ClusterId) -> EngineResult<BoxStream<'static, EngineEvent>>;
 
-    /// Whether the image is there.
+    /// Returns whether the node has the image.
     async fn image_present(&self, reference: &str) -> EngineResult<bool>;
 
-    /// The paths that a local image declares with `VOLUME`. `None` if the node does not have the image.
+    /// Returns the paths that a local image declares with `VOLUME`, or `None` if the node does not have the
+    /// image.
     async fn image_volumes(&self, reference: &str) -> EngineResult<Option<Vec<String>>>;
 
     /// Deletes the images that `pull` brought to this node, except those in `keep` and those that a container uses.
     async fn prune_images(&self, keep: &[String]) -> EngineResult<()>;
 
-    /// Fetches an image. `progress` hears short words about it.
+    /// Pulls an image, and passes short status messages to `progress`.
     async fn pull(
         &self,
         reference: &str,
@@ -387,62 +399,66 @@ pub trait Engine: Send + Sync + 'static {
         progress: &(dyn Fn(String) + Send + Sync),
     ) -> EngineResult<()>;
 
-    /// Takes images as `docker save` writes them.
+    /// Loads images from an archive in the format of `docker save`.
     async fn load_images(
         &self,
         archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
     ) -> EngineResult<()>;
 
-    /// What the registry says the reference is now.
+    /// Resolves a reference to its current digest and platforms in the registry.
     async fn resolve(&self, reference: &str, credentials: Option<&Credentials>) -> EngineResult<Resolved>;
 
-    /// Makes a container, or finds the one made before for the same task. Answers its id.
+    /// Creates a container, or finds the existing one for the same task. Returns its id.
     async fn create(&self, plan: &ContainerPlan) -> EngineResult<String>;
 
-    /// Reads one small file of a container, started or not; none when it is not there.
+    /// Reads a small file from a container, which need not be running. Returns `None` if the file does not
+    /// exist.
     async fn read_file(&self, container: &str, path: &str) -> EngineResult<Option<Vec<u8>>>;
 
-    /// Starts a container; fine when it runs already.
+    /// Starts a container. Succeeds if it is already running.
     async fn start(&self, container: &str) -> EngineResult<()>;
 
-    /// Stops a container with its own signal, and by force after the grace; fine when it is stopped or gone.
+    /// Sends a container its stop signal, and kills it after the grace period. Succeeds if it is already
+    /// stopped or removed.
     async fn stop(&self, container: &str, grace_ms: u64) -> EngineResult<()>;
 
-    /// Removes a container with its anonymous volumes; fine when it is gone.
+    /// Removes a container and its anonymous volumes. Succeeds if it does not exist.
     async fn remove(&self, container: &str) -> EngineResult<()>;
 
-    /// Makes a network unless it is there.
+    /// Creates a network unless it exists.
     async fn ensure_network(&self, plan: &NetworkPlan) -> EngineResult<()>;
 
-    /// Networks with the cluster's label.
+    /// Lists the networks with the cluster's label.
     async fn networks(&self, cluster: ClusterId) -> EngineResult<Vec<NetworkSeen>>;
 
-    /// Removes a network; a conflict when something uses it, fine when it is gone.
+    /// Removes a network. Fails if it is in use, and succeeds if it does not exist.
     async fn remove_network(&self, name: &str) -> EngineResult<()>;
 
-    /// Puts a container on a further network; fine when it is on it.
+    /// Connects a container to an additional network. Succeeds if it is already connected.
     async fn connect(&self, container: &str, attachment: &Attachment) -> EngineResult<()>;
 
-    /// Makes a volume unless it is there.
+    /// Creates a volume unless it exists.
     async fn ensure_volume(&self, plan: &VolumePlan) -> EngineResult<()>;
 
-    /// All volumes, the cluster's and others', and who has them.
+    /// Lists all volumes, including those outside the cluster, with the containers that mount them.
     async fn volumes(&self, cluster: ClusterId) -> EngineResult<Vec<VolumeSeen>>;
 
-    /// Removes a volume with its data; a conflict when a container has it, ended or not, fine when it is gone.
+    /// Removes a volume and its data. Fails with a conflict if any container mounts it, even an exited one.
+    /// Succeeds if it does not exist.
     async fn remove_volume(&self, name: &str) -> EngineResult<()>;
 
-    /// Whether there is nothing in a volume that is a folder of the host.
+    /// Returns whether a volume is empty. The volume must be a host directory.
     async fn volume_is_empty(&self, name: &str) -> EngineResult<bool>;
 
-    /// All files of a volume as one tar archive, with owners and modes. Missing when it is not there.
+    /// Streams a volume's files as a tar archive, with owners and modes. Fails with `Missing` if the volume
+    /// does not exist.
     async fn read_volume(
         &self,
         cluster: ClusterId,
         name: &str,
     ) -> EngineResult<BoxStream<'static, EngineResult<bytes::Bytes>>>;
 
-    /// Unpacks such an archive, which may be packed with gzip, into a volume that is there.
+    /// Extracts an archive from `read_volume`, optionally gzip-compressed, into an existing volume.
     async fn fill_volume(
         &self,
         cluster: ClusterId,
@@ -450,35 +466,35 @@ pub trait Engine: Send + Sync + 'static {
         archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,
     ) -> EngineResult<()>;
 
-    /// Two volumes that are folders of the host change their contents; a conflict when a container has the first or begins
-    /// to use it meanwhile, and then all is as it was.
+    /// Swaps the contents of two volumes that are host directories. Fails with a conflict, and leaves both
+    /// unchanged, if a container uses `one` or starts to use it during the swap.
     async fn exchange_volumes(&self, cluster: ClusterId, one: &str, other: &str) -> EngineResult<()>;
 
-    /// A container's output.
+    /// Streams a container's log.
     async fn logs(
         &self,
         container: &str,
         query: LogQuery,
     ) -> EngineResult<BoxStream<'static, EngineResult<LogChunk>>>;
 
-    /// What a container uses.
+    /// Returns a container's current resource usage.
     async fn usage(&self, container: &str) -> EngineResult<Usage>;
 
-    /// Runs a command in a container that runs.
+    /// Starts a command in a running container.
     async fn exec(&self, container: &str, command: &CommandSpec) -> EngineResult<Execution>;
 
-    /// Gives the terminal of a command another size.
+    /// Resizes a command's terminal.
     async fn resize(&self, execution: &str, size: TerminalSize) -> EngineResult<()>;
 
-    /// The exit code of a command; none while it runs.
+    /// Returns a command's exit code, or `None` while it runs.
     async fn exit_code(&self, execution: &str) -> EngineResult<Option<i64>>;
 
-    /// Ends a command whose asker is gone: as a terminal does that is closed, and by force when that does not help; fine
-    /// when it has ended.
+    /// Terminates a command after its client has disconnected: sends SIGHUP, then SIGKILL if needed. Succeeds
+    /// if the command has already exited.
     async fn hang_up(&self, execution: &str) -> EngineResult<()>;
 }
 
-/// Labels every container of a task carries, Swarm's and ours.
+/// Returns the labels that identify the owning cluster and node.
 #[must_use]
 pub fn ownership(cluster: ClusterId, node: NodeId) -> BTreeMap<String, String> {
     BTreeMap::from([

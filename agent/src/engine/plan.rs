@@ -1,5 +1,6 @@
-//! From an assignment to a container: pure. It fills in placeholders, resolves names to what is on this node, and
-//! refuses what cannot be, naming it. What the Engine's API calls things is not known here.
+//! Builds a `ContainerPlan` from a task assignment: expands placeholders, resolves networks and volumes for
+//! this node, and rejects invalid combinations. The code does no I/O and is independent of the Engine's API
+//! types.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -25,127 +26,129 @@ use crate::network::ipv6::Ipv6;
 use crate::network::ours;
 use crate::things::{self, Sources};
 
-/// The cluster's networks by id, as this node sees them.
+/// The cluster networks known to this node, by id.
 pub type Networks = BTreeMap<NetworkId, Network>;
 
-/// What a plan needs to know about the node.
+/// The node's identity and the host properties that a plan depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFacts {
-    /// Whose node.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// Which.
+    /// The node's id.
     pub node: NodeId,
-    /// Counts the node's sessions.
+    /// The session epoch, which increases with each of the node's sessions.
     pub epoch: u64,
-    /// Changes with every boot of the host.
+    /// The host's boot id.
     pub boot: String,
-    /// The host's name.
+    /// The hostname.
     pub hostname: String,
-    /// `linux`.
+    /// Operating system, such as `linux`.
     pub os: String,
-    /// `x86_64`, …
+    /// CPU architecture, such as `x86_64`.
     pub arch: String,
-    /// Whether it has IPv6.
+    /// Whether the host has IPv6.
     pub ipv6: Ipv6,
-    /// Where it says what it lends to tasks.
+    /// The sources from which the host's generic resources are discovered.
     pub things: Sources,
 }
 
-/// What a driver of the Engine is asked to put into a container.
+/// A request for devices, such as GPUs, from one of the Engine's device drivers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeviceRequest {
-    /// Which driver.
+    /// The driver's name.
     pub driver: String,
-    /// Names of the devices.
+    /// The device ids.
     pub ids: Vec<String>,
-    /// What the container may do with them.
+    /// The driver capabilities that the container needs.
     pub capabilities: Vec<String>,
-    /// The driver's own.
+    /// Driver-specific options.
     pub options: BTreeMap<String, String>,
 }
 
-/// A file of the host, bound read-only.
+/// A host file that is bind-mounted read-only into the container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BoundFile {
-    /// Absolute path on the host; filled in by whoever wrote it.
+    /// Absolute path on the host. Empty until the executor has written the file.
     pub source: String,
     /// Absolute path in the container.
     pub destination: String,
 }
 
-/// A network of the node, and the container's address there. Names are the agent's to answer: the Engine, which knows of
-/// this node alone, is told none.
+/// A container's attachment to one network. It has no DNS aliases: the agent resolves names, because the
+/// Engine knows only this node's containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attachment {
-    /// Name on the Engine.
+    /// The network's name on the Engine.
     pub network: String,
-    /// Its address; none lets the Engine choose.
+    /// The container's IPv4 address. `None` lets the Engine choose.
     pub address: Option<Ipv4Addr>,
-    /// Its IPv6 address; none where the network has none on this node.
+    /// The container's IPv6 address. `None` if the network has no IPv6 on this node.
     pub ipv6_address: Option<Ipv6Addr>,
-    /// Whether the way out of the container is there.
+    /// Whether this network carries the container's default route.
     pub way_out: IsWayOut,
-    /// Options of its interface there.
+    /// Driver options for the container's interface.
     pub options: BTreeMap<String, String>,
 }
 
-/// Whether a container's default route leads through a network.
+/// Whether a network carries a container's default route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IsWayOut {
-    /// It does.
+    /// The default route uses this network.
     Yes,
-    /// It does not.
+    /// The default route does not use this network.
     No,
 }
 
-/// How a container meets the network.
+/// A container's network mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wiring {
-    /// On bridges of the node; empty means the Engine's default bridge.
+    /// Attached to these bridge networks, or to the Engine's default bridge if the list is empty.
     Bridges(Vec<Attachment>),
-    /// The host's own.
+    /// Shares the host's network namespace.
     Host,
-    /// None at all.
+    /// No networking.
     None,
 }
 
-/// A container as it is to be made, with nothing left to look up.
+/// A fully resolved description of the container to create for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerPlan {
-    /// Whose.
+    /// The task's id.
     pub task: TaskId,
-    /// Deterministic: the same task has the same name on every try.
+    /// The container name. It is deterministic, so a retry finds the container of an earlier attempt.
     pub name: String,
-    /// What the Engine is asked to run.
+    /// The image reference.
     pub image: String,
-    /// All labels.
+    /// The user's labels, the Swarm-compatible labels and Shoal's own.
     pub labels: BTreeMap<String, String>,
-    /// The operator's wishes with placeholders filled in.
+    /// The container spec with its placeholders expanded.
     pub spec: ContainerSpec,
-    /// What it is sure to get and may use.
+    /// Resource reservations and limits.
     pub resources: ResourceSpec,
-    /// Where its output goes.
+    /// The log driver and its options.
     pub log: LogDriver,
-    /// Network.
+    /// The network mode and attachments.
     pub wiring: Wiring,
-    /// Ports the Engine publishes.
+    /// Ports that the Engine publishes in host mode.
     pub host_ports: Vec<HostPort>,
-    /// Secrets and configs.
+    /// Secret and config files.
     pub files: Vec<BoundFile>,
-    /// What drivers of the Engine put in.
+    /// Device requests for the task's generic resources.
     pub requests: Vec<DeviceRequest>,
-    /// Networks that must be there.
+    /// Networks that must exist before the container is created.
     pub networks: Vec<NetworkPlan>,
-    /// Volumes that must be there.
+    /// Volumes that must exist before the container is created.
     pub volumes: Vec<VolumePlan>,
-    /// Where it asks for names: this node's gateway on one of its networks; none where it is on none of the cluster.
+    /// The container's DNS server: this node's gateway on one of its networks. `None` if the container is on
+    /// no cluster network.
     pub gateway: Option<Ipv4Addr>,
-    /// What placeholders stand for, for secrets and configs that are templates.
+    /// Placeholder values for rendering secret and config templates.
     pub values: Values,
 }
 
 impl ContainerPlan {
-    /// A device whose packets are too small for IPv6 has none of its addresses: the Engine would refuse the container.
+    /// Disables IPv6 on each network with an MTU below the IPv6 minimum. Such a device cannot have IPv6
+    /// addresses, so the Engine would reject the container.
     pub fn leave_small_networks_without_ipv6(&mut self) {
         let is_small = |network: &&mut NetworkPlan| network.mtu.is_some_and(|mtu| mtu < LEAST_MTU6);
         for network in self.networks.iter_mut().filter(is_small) {
@@ -160,35 +163,36 @@ impl ContainerPlan {
     }
 }
 
-/// Why a container cannot be made from an assignment.
+/// The reason why an assignment cannot be turned into a container plan.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// A placeholder is wrong.
+    /// A placeholder is unknown.
     #[error(transparent)]
     Template(#[from] UnknownPlaceholder),
-    /// The assignment names a network it does not describe.
+    /// The task refers to a network that the assignment does not include.
     #[error("network {0} of the task is not in its assignment")]
     NetworkUnknown(String),
-    /// The host's network cannot be had together with others.
+    /// The task combines `host` or `none` networking with other networks.
     #[error("task is on the host's network or none, and on others, too: only one of these is possible")]
     NetworksMixed,
-    /// An option of the network is no number.
+    /// A network's MTU option is not a number.
     #[error("network {network}: {OPTION_MTU}={text} is not a number of bytes such as 1400")]
     Mtu {
-        /// Its name.
+        /// The network's name.
         network: String,
-        /// What is written there.
+        /// The option's value.
         text: String,
     },
 }
 
-/// Name of a task's container.
+/// Returns the name of a task's container.
 #[must_use]
 pub fn container_name(assigned: &Assigned) -> String {
     assigned.task_name()
 }
 
-/// Name of one of the cluster's networks on the node: its own, but for the one that an Engine in Swarm mode has, too.
+/// Returns a cluster network's name on the Engine. Only the ingress network is renamed, because an Engine in
+/// Swarm mode has its own.
 #[must_use]
 pub fn network_name(spec: &NetworkSpec) -> String {
     if spec.name == INGRESS_NAME {
@@ -197,10 +201,11 @@ pub fn network_name(spec: &NetworkSpec) -> String {
     spec.name.clone()
 }
 
-/// Makes the plan of a task's container.
+/// Builds the container plan for a task.
 ///
 /// # Errors
-/// When a placeholder is unknown or a network is missing from the assignment.
+/// Fails if a placeholder is unknown, a network is missing from the assignment, or the network settings are
+/// invalid.
 pub fn plan(assigned: &Assigned, networks: &Networks, facts: &NodeFacts) -> Result<ContainerPlan, PlanError> {
     let values = values(assigned, facts);
     let mut spec = assigned.template.container.clone();
@@ -253,7 +258,8 @@ fn values(assigned: &Assigned, facts: &NodeFacts) -> Values {
     Values::new(plain, assigned.service_labels.clone())
 }
 
-/// Placeholders count where Swarm lets them: environment, hostname, mounts, labels and options of volumes.
+/// Expands placeholders in the fields where Swarm does: environment, hostname, mounts, and volume labels and
+/// options.
 fn fill_in(spec: &mut ContainerSpec, values: &Values) -> Result<(), UnknownPlaceholder> {
     for variable in &mut spec.env {
         *variable = values.expand(variable)?;
@@ -340,7 +346,7 @@ fn wiring(assigned: &Assigned, networks: &Networks, facts: &NodeFacts) -> Result
     }
 }
 
-/// Where everybody on a network has an IPv6 address beside the IPv4 one, as far as this node has IPv6.
+/// Returns the cluster's IPv6 prefix if the network is dual-stack and this node has IPv6.
 fn prefix_of(network: &Network, facts: &NodeFacts) -> Option<Prefix> {
     let carried = network.spec.ipv6 && facts.ipv6 == Ipv6::There;
     carried.then(|| Prefix::of_cluster(facts.cluster))
@@ -367,7 +373,7 @@ fn network_plan(network: &Network, facts: &NodeFacts) -> Result<NetworkPlan, Pla
     let mut labels = spec.labels.clone();
     labels.extend(super::ownership(facts.cluster, facts.node));
     labels.insert(LABEL_NETWORK.to_owned(), network.id.to_string());
-    // Options of an overlay (`encrypted`, VXLAN ids) mean nothing to a bridge and are refused by it.
+    // The bridge driver rejects overlay options such as `encrypted` and VXLAN ids.
     let mut options = match spec.driver.as_str() {
         "bridge" => spec.driver_options.clone(),
         _ => BTreeMap::new(),
@@ -425,7 +431,7 @@ fn volume_plans(spec: &ContainerSpec, assigned: &Assigned) -> Vec<VolumePlan> {
     named.collect()
 }
 
-/// In the order secrets, then configs; sources are filled in by whoever writes the files.
+/// Returns the secret files, then the config files. The executor sets their host paths when it writes them.
 fn bound_files(spec: &ContainerSpec) -> Vec<BoundFile> {
     let secrets = spec
         .secrets
@@ -443,7 +449,8 @@ fn bound_files(spec: &ContainerSpec) -> Vec<BoundFile> {
     .collect()
 }
 
-/// Absolute path a secret or config is seen at.
+/// Returns the absolute path of a secret or config in the container. Relative paths are resolved against
+/// `below`.
 fn in_container(file: &FileTarget, name: &str, below: &str) -> String {
     match file.path.as_str() {
         "" => format!("{below}{name}"),

@@ -1,4 +1,4 @@
-//! Startup check that the Engine is one the agent supports.
+//! Checks at startup that the agent supports the Engine.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
-//! What placeholders such as `{{.Node.Hostname}}` stand for on this node.
+//! Values for placeholders such as `{{.Node.Hostname}}`.
 
 use std::collections::BTreeMap;
 
 use shoal_proto::placeholder::{Piece, UnknownPlaceholder, pieces};
 
-/// What placeholders stand for, for one task on one node.
+/// The placeholder values for one task on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Values {
     plain: BTreeMap<String, String>,
@@ -12,28 +12,30 @@ pub struct Values {
 }
 
 impl Values {
-    /// From `.Name` to its value, and the service's labels for `{{index .Service.Labels "key"}}`.
+    /// Creates the values from a map with keys such as `.Node.Hostname`, and from the service's labels for
+    /// `{{index .Service.Labels "key"}}`.
     #[must_use]
     pub fn new(plain: BTreeMap<String, String>, labels: BTreeMap<String, String>) -> Self {
         Self { plain, labels }
     }
 
-    /// From `.Name` to its value.
+    /// Returns the values by placeholder name.
     #[must_use]
     pub fn plain(&self) -> &BTreeMap<String, String> {
         &self.plain
     }
 
-    /// The service's labels.
+    /// Returns the service's labels.
     #[must_use]
     pub fn labels(&self) -> &BTreeMap<String, String> {
         &self.labels
     }
 
-    /// Fills in every placeholder of a text. A label that the service has not is empty.
+    /// Expands every placeholder in `text`. A label that the service does not have expands to an empty
+    /// string.
     ///
     /// # Errors
-    /// When a placeholder is unknown.
+    /// Fails if a placeholder is unknown.
     pub fn expand(&self, text: &str) -> Result<String, UnknownPlaceholder> {
         let value = |piece| match piece {
             Piece::Text(text) => text,

@@ -1,71 +1,73 @@
-//! Volumes in our words: what an Engine holds, and which containers have it.
+//! Types that describe the Engine's volumes and the containers that mount them.
 
 use shoal_proto::id::TaskId;
 use shoal_proto::time::Timestamp;
 
 use super::{ContainerState, VolumePlan};
 
-/// Label of a container that runs nothing and only holds a volume, so that its files can be read or written. Its value is
+/// Marks a helper container that never runs and only mounts a volume for a backup or restore. The value is
 /// the volume's name.
 pub const LABEL_CARRIER: &str = "io.shoal.carrier";
-/// Label of a volume that is being filled and takes the place of another one afterwards, whose name is its value.
+/// Marks a staging volume that a restore is filling. The value is the name of the volume that it will
+/// replace.
 pub const LABEL_STAGED: &str = "io.shoal.staged";
 
-/// A volume that is there.
+/// A volume that exists on the Engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VolumeSeen {
-    /// What it was made as.
+    /// The configuration with which the volume was created.
     pub plan: VolumePlan,
-    /// Where its files are on the host.
+    /// The path of the volume's files on the host.
     pub mountpoint: String,
-    /// When it was made; zero where the Engine does not say.
+    /// The creation time, or zero if the Engine does not report it.
     pub created_at: Timestamp,
-    /// The containers that have it, running or not.
+    /// The containers that mount the volume, running or not.
     pub users: Vec<VolumeUser>,
 }
 
-/// A container that has a volume.
+/// A container that mounts a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeUser {
-    /// The Engine's id.
+    /// The container id.
     pub container: String,
-    /// Its name.
+    /// The container name.
     pub name: String,
-    /// Who made it.
+    /// The creator of the container.
     pub maker: Maker,
-    /// Where it is.
+    /// The container's lifecycle state.
     pub state: ContainerState,
-    /// It may change the data.
+    /// Whether the mount is writable.
     pub writes: bool,
 }
 
-/// Who made a container.
+/// The creator of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Maker {
-    /// This agent, for a task.
+    /// This agent created it for a task.
     Task(TaskId),
-    /// This agent, to get at the files: a backup or a restore is under way, or was cut off.
+    /// This agent created it for a backup or restore that is in progress or was interrupted.
     Carrier,
-    /// Somebody else.
+    /// It does not belong to this cluster.
     Stranger,
 }
 
 impl VolumeSeen {
-    /// The first that may use it now or soon: whatever has not ended.
+    /// Returns the first container that mounts the volume and has not exited.
     #[must_use]
     pub fn user(&self) -> Option<&VolumeUser> {
         let mut users = self.users.iter();
         users.find(|user| user.state != ContainerState::Exited)
     }
 
-    /// The first that may change its data at this moment.
+    /// Returns the first running container with a writable mount of the volume.
     #[must_use]
     pub fn writer(&self) -> Option<&VolumeUser> {
         let mut users = self.users.iter();
         users.find(|user| user.writes && user.state == ContainerState::Running)
     }
 
-    /// Whether its files lie in a folder of the host, and not in a file system that is mounted while it is used.
+    /// Returns whether the volume is a plain host directory, as opposed to a file system that is mounted only
+    /// while in use.
     #[must_use]
     pub fn is_folder(&self) -> bool {
         let driver = self.plan.driver.as_str();

@@ -1,5 +1,5 @@
-//! The secrets and configs of a task: had from a manager, filled in where they are templates, written where only the
-//! container sees them.
+//! Fetches a task's secrets and configs from a manager, renders those that are templates, and writes the
+//! files that the container mounts.
 
 use std::sync::Arc;
 
@@ -75,7 +75,8 @@ impl Executor {
         Ok(bytes)
     }
 
-    /// Owners given by name are those of the container's own lists, which only it has.
+    /// Sets the file owners that are given by name. Names resolve against the container's `/etc/passwd` and
+    /// `/etc/group`, so the container must exist.
     pub(super) async fn own_by_name(
         &self,
         assigned: &Assigned,
@@ -109,7 +110,7 @@ fn is_number(text: &str) -> bool {
     text.is_empty() || text.parse::<u32>().is_ok()
 }
 
-/// Secrets, then configs: the order of a plan's files.
+/// Iterates over the secrets, then the configs, which is the order of `ContainerPlan::files`.
 fn files_of(assigned: &Assigned) -> impl Iterator<Item = (Option<VersionId>, &str, FileKind, &FileTarget)> {
     let container = &assigned.template.container;
     let secrets = container

@@ -1,4 +1,4 @@
-//! The images that a task needs on its node: its own, and those that it mounts.
+//! Pulls the images that a task needs: its own image and any mounted images.
 
 use shoal_proto::container::{Mount, MountKind, PullPolicy};
 use shoal_proto::registry::registry_of;
@@ -8,7 +8,7 @@ use crate::assignments::Assigned;
 use crate::engine::{ContainerPlan, EngineError, EngineResult};
 
 impl Executor {
-    /// Pulls them as the task's policy says.
+    /// Pulls the task's images according to its pull policy.
     pub(super) async fn images(&self, assigned: &Assigned, plan: &ContainerPlan) -> EngineResult<()> {
         let policy = plan.spec.pull;
         let progress = |words: String| self.tell(News::Outcome(assigned.task, Outcome::Progress(words)));
@@ -26,7 +26,8 @@ impl Executor {
     }
 }
 
-/// Each with what may be shown for it: the credential is for the registry of the task's own image, and for no other.
+/// Returns each required image with the credential for it. The credential is sent only to the registry of the
+/// task's own image.
 fn needed<'a, C: Copy>(
     own: &'a str,
     mounts: &'a [Mount],

@@ -1,10 +1,10 @@
 //! Recognises a container start that failed because of its memory limit.
 //!
-//! With cgroup v2 the runtime's own init process counts against the limit. If the kernel kills it, the Engine reports only
-//! the step that found the process dead.
+//! With cgroup v2 the runtime's own init process counts against the limit. If the kernel kills it, the Engine
+//! reports only the step that found the process dead.
 
 const MIB: u64 = 1 << 20;
-/// The runtime needs far less than this, so a larger limit is not the cause.
+/// Highest memory limit that is blamed for a failed start. The runtime needs far less than this.
 const SUSPECT_LIMIT_MAX: u64 = 32 * MIB;
 /// Errors of containerd and runc for an init process that died before the task's command ran.
 const INIT_DIED: [&str; 4] = [

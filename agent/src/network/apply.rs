@@ -1,4 +1,5 @@
-//! What a step does to a node's network, in values: the agent's memory of what it did, and the fake kernel. Pure.
+//! Applies network operations to an in-memory copy of the kernel state, without I/O. The reconciler uses this
+//! to keep its cache current, and the fake kernel uses it as its implementation.
 
 use super::kernel::{Sight, Thing};
 use super::model::{End, Found, FoundDevice, Lane, Op, Up};
@@ -6,7 +7,8 @@ use super::side::Family;
 use super::table::{Chain, Change, Elements, FoundRuleset};
 
 impl Found {
-    /// Without a tunnel's device, and all that goes with it.
+    /// Returns the state after deleting a tunnel device, which also deletes its addresses, neighbours, routes
+    /// and sysctls.
     #[must_use]
     pub fn without_device(mut self, lane: Lane) -> Self {
         let of_device = |path: &str| path.contains(&format!("/{}/", lane.device()));
@@ -16,7 +18,8 @@ impl Found {
         self
     }
 
-    /// Whether what was told is as it was left: our own doing, told back to us.
+    /// Returns whether a kernel event agrees with this state, as the notifications of the agent's own changes
+    /// do.
     #[must_use]
     pub fn explains(&self, sight: &Sight) -> bool {
         match sight {
@@ -39,7 +42,7 @@ impl Found {
         }
     }
 
-    /// Carries out one step.
+    /// Updates the state as the kernel would for `op`.
     pub fn apply(&mut self, op: &Op) {
         match op {
             Op::RemoveDevice(lane) => *self = std::mem::take(self).without_device(*lane),

@@ -1,5 +1,16 @@
-//! The chains of our table that stay as they are whatever the cluster does. They open no port that was not published.
-//! What they look up lies in sets and maps, which `ruleset` fills.
+//! The static chains of Shoal's nftables table. They match against sets and maps that `ruleset` fills, so
+//! they do not change as tasks come and go. They open only published ports.
+//!
+//! | hook | chain | purpose |
+//! | --- | --- | --- |
+//! | prerouting | `guard` | network isolation, and marks for the return path |
+//! | prerouting (NAT) | `arrive` | DNS redirection, then load balancing |
+//! | output (NAT) | `call` | load balancing for local processes |
+//! | input | `refuse` | protects the tunnel ports, and rejects connections without a ready task |
+//! | output | `answer` | drops ICMP redirects |
+//! | forward | `pass` | clamps the TCP MSS |
+//! | postrouting (NAT) | `leave` | masquerading |
+//! | postrouting | `seal` | drops cleartext traffic of encrypted networks |
 
 use std::collections::BTreeMap;
 
@@ -12,17 +23,18 @@ use super::side::{Family, Side};
 use super::table::{Base, Chain, Rule};
 use super::view::View;
 
-/// Ours come before Docker's and `kube-proxy`'s at the same hook, and after connection tracking.
+/// Chain priorities. Shoal's chains run after conntrack, and before those of Docker and `kube-proxy` at the
+/// same hook.
 const EARLY: i32 = -155;
 const NAT_BEFORE: i32 = -105;
 const NAT_AFTER: i32 = 95;
 const FILTER: i32 = -5;
-/// When all addresses of a packet are what they will be on the wire.
+/// Runs after source NAT, when a packet has its final addresses.
 const LAST: i32 = 105;
 
 const TRANSPORT: &str = "meta l4proto . th dport";
 
-/// All of them, by name.
+/// Returns all static chains by name.
 pub(super) fn fixed(view: &View, side: Side) -> BTreeMap<String, Chain> {
     let family = side.family();
     let filter = |hook, priority| base("filter", hook, priority);
@@ -73,17 +85,19 @@ const fn icmp(family: Family) -> &'static str {
     }
 }
 
-/// Before anything is routed: marks, and who may call whom by address. Every packet of the host walks along here, so each
-/// is sent to the few rules for where it comes from.
+/// Sets marks and enforces network isolation before routing. Every incoming packet of the host traverses this
+/// chain, so it dispatches on the input interface to short chains.
 fn guard(family: Family) -> Vec<String> {
     let ip = family.word();
-    // What ARP is to IPv4 are packets of its own to IPv6: they find neighbours, and nobody passes them on.
+    // Neighbour discovery is the IPv6 equivalent of ARP. Its packets are never routed, so they are safe to
+    // accept.
     let neighbours =
         "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, nd-router-solicit } ip6 hoplimit 255 accept";
     let neighbours = (family == Family::V6).then(|| neighbours.to_owned());
     let first = ["iifname != \"shl*\" goto outside".to_owned()];
     let rest = [
-        // Local processes may send from 127.0.0.1 into our devices; nobody may call it from there.
+        // Local processes may send from 127.0.0.1 to Shoal's devices, but packets from those devices must not
+        // reach loopback addresses.
         format!("{ip} daddr {} drop", family.loopback()),
         format!(
             "iifname vmap {{ \"{DEVICE}\" : goto tunnel, \"{SEALED_DEVICE}\" : goto sealed-tunnel, \"{WIREGUARD_DEVICE}\" : \
@@ -96,7 +110,7 @@ fn guard(family: Family) -> Vec<String> {
     first.into_iter().chain(neighbours).chain(rest).collect()
 }
 
-/// From outside a task is called by published ports only.
+/// Rules for packets from outside the cluster, which may reach tasks only through published ports.
 fn outside(family: Family) -> Vec<String> {
     vec![
         "ct direction reply accept".to_owned(),
@@ -105,7 +119,7 @@ fn outside(family: Family) -> Vec<String> {
     ]
 }
 
-/// What is encrypted is believed only where it was sealed.
+/// Rules for the plain tunnel. Traffic of encrypted networks is accepted only from the encrypted tunnel.
 fn tunnel(family: Family) -> Vec<String> {
     let ip = family.word();
     let sealed = [
@@ -115,8 +129,9 @@ fn tunnel(family: Family) -> Vec<String> {
     sealed.into_iter().chain(entered(DEVICE)).collect()
 }
 
-/// A client whose own route does not lead through the tunnel is answered through the node where it entered: the one through
-/// which it came last, because it may go on through another one from the same port, as datagrams behind a balancer do.
+/// Marks a connection with its ingress node if the route to the client does not lead through the tunnel, so
+/// that replies return through that node. Every later packet updates the mark, because the same flow can move
+/// to another node, as UDP does behind a load balancer.
 fn entered(device: &str) -> [String; 2] {
     [
         format!("ct state new fib saddr oifname != \"{device}\" ct mark set ether saddr map @entries"),
@@ -124,7 +139,8 @@ fn entered(device: &str) -> [String; 2] {
     ]
 }
 
-/// From the WireGuard device come the sealed tunnel's packets and probes.
+/// Rules for the WireGuard device, which accepts only the encrypted tunnel, probes, pings and established
+/// connections.
 fn sealing(family: Family) -> Vec<String> {
     vec![
         format!("udp dport {{ {SEALED_PORT}, {PROBE_PORT} }} accept"),
@@ -134,13 +150,13 @@ fn sealing(family: Family) -> Vec<String> {
     ]
 }
 
-/// What a task may call before any address is translated.
+/// Limits the destinations that a task may reach, before DNAT.
 fn own_network(family: Family) -> Vec<String> {
     let ip = family.word();
     vec![
         format!("iifname . {ip} daddr @gateways accept"),
         format!("{ip} saddr @answering drop"),
-        // A task calls its own network by address, and nothing else of the cluster but by published ports.
+        // A task reaches its own network directly, and the rest of the cluster only through published ports.
         format!("iifname . {ip} daddr @own accept"),
         format!("{ip} daddr @subnets drop"),
         "iifname @closed drop".to_owned(),
@@ -151,7 +167,8 @@ fn arrive(family: Family) -> Vec<String> {
     let ip = family.word();
     vec![
         format!("meta l4proto {{ tcp, udp }} th dport 53 iifname . {ip} daddr @gateways dnat to :{NAMES}"),
-        // Who is started by hand knows no gateway of ours, but is to find services by name.
+        // A standalone container is not configured to use the gateway for DNS, so redirect its queries to let
+        // it resolve service names.
         format!(
             "meta l4proto {{ tcp, udp }} th dport 53 {ip} daddr @resolvers iifname . {ip} saddr @by_hand redirect to :{NAMES}"
         ),
@@ -165,7 +182,8 @@ fn balance(family: Family) -> Vec<String> {
         format!("{ip} daddr vmap @balanced"),
         format!("{ip} daddr @virtual return"),
     ];
-    // An answer from beyond this host has no way back to ::1. It is refused at once, so that callers try 127.0.0.1.
+    // A reply from another host cannot be routed back to ::1. Skip load balancing, so that the connection is
+    // rejected at once and the client falls back to 127.0.0.1.
     let own = (family == Family::V6).then(|| format!("{ip} daddr {} return", family.loopback()));
     let ports = [
         format!("fib daddr type local {ip} daddr . {TRANSPORT} vmap @open_at"),
@@ -177,20 +195,24 @@ fn balance(family: Family) -> Vec<String> {
 fn leave(family: Family) -> Vec<String> {
     let ip = family.word();
     vec![
-        // It would answer itself past us.
+        // Hairpin NAT: a task that is balanced to itself would reply directly and bypass the reverse
+        // translation.
         format!("ct status dnat {ip} saddr . {ip} daddr @selves masquerade"),
         format!("{ip} saddr {} oifname \"shl*\" masquerade", family.loopback()),
-        // The task may run on the caller's own host, which would take the answer for one of its own.
+        // The task may run on the client's own host, which would deliver the reply locally and bypass this
+        // node.
         format!(
             "ct status dnat {ip} saddr @peers oifname {{ \"{DEVICE}\", \"{SEALED_DEVICE}\" }} masquerade"
         ),
-        // A task of an encrypted network calls a port of one that is not: its address stays off the open tunnel.
+        // A task on an encrypted network connects to a published port of an unencrypted one. Keep its address
+        // off the plain tunnel.
         format!("ct status dnat {ip} saddr @sealed oifname \"{DEVICE}\" masquerade"),
         format!("{ip} saddr @subnets oifname != \"shl*\" oifname != \"lo\" masquerade"),
     ]
 }
 
-/// Connections to tasks, wherever they come from.
+/// Returns the rule that applies the short conntrack timeouts for closed connections to all TCP connections
+/// to tasks.
 pub(super) fn forget_soon(family: Family) -> Rule {
     let ip = family.word();
     Rule::new(format!(
@@ -198,11 +220,13 @@ pub(super) fn forget_soon(family: Family) -> Rule {
     ))
 }
 
-/// What has no ready task is refused at once.
+/// Restricts the tunnel ports to their expected sources, and rejects new connections to services without a
+/// ready task.
 fn refuse(view: &View, family: Family) -> Vec<String> {
     let ip = family.word();
     vec![
-        // A published port of the same number does not hide it from tasks.
+        // Accept DNS queries first, so that a published port with the same number does not shadow the DNS
+        // server.
         format!("th dport {NAMES} meta l4proto {{ tcp, udp }} iifname . {ip} daddr @gateways accept"),
         format!(
             "udp dport {{ {}, {WIREGUARD_PORT} }} {ip} saddr != @peers drop",
@@ -213,7 +237,7 @@ fn refuse(view: &View, family: Family) -> Vec<String> {
     ]
 }
 
-/// What nobody of the host itself serves.
+/// Rejects connections to virtual IPs and published ports that load balancing did not send to a task.
 fn unserved(family: Family) -> Vec<String> {
     let ip = family.word();
     vec![
@@ -235,19 +259,21 @@ fn answer(family: Family) -> Vec<String> {
         Family::V4 => "redirect",
         Family::V6 => "nd-redirect",
     };
-    // Isolated neighbours cannot follow the kernel's word that there is a shorter way.
+    // Drop ICMP redirects: containers on isolated bridge ports cannot use the direct path.
     vec![format!("oifname \"shl*\" {} type {redirect} drop", icmp(family))]
 }
 
 fn pass() -> Vec<String> {
-    // Few packets open a connection: what they are is asked before where they go.
+    // Clamp the MSS to the tunnel's MTU. The flags are tested before the interface because few packets are
+    // SYNs.
     let opening = "tcp flags & (syn | rst) == syn";
     vec![format!(
         "{opening} oifname {{ \"{DEVICE}\", \"{SEALED_DEVICE}\" }} tcp option maxseg size set rt mtu"
     )]
 }
 
-/// Nothing of an encrypted network leaves this node as it is, whatever is missing: routes, devices, the tunnel's other end.
+/// Ensures that traffic of an encrypted network never leaves the node in cleartext, even if a route, a device
+/// or the peer is missing.
 fn seal(view: &View, side: Side) -> Vec<String> {
     let ip = side.family().word();
     vec![
@@ -263,7 +289,7 @@ fn seal(view: &View, side: Side) -> Vec<String> {
 fn from_sealed() -> Vec<String> {
     vec![
         format!("oifname \"{DEVICE}\" drop"),
-        // What entered at another node is answered through the tunnel.
+        // Replies to a connection that entered at another node must use the encrypted tunnel.
         format!("ct direction reply ct mark & {MARK_FLAG:#x} != 0 oifname != \"{SEALED_DEVICE}\" drop"),
     ]
 }

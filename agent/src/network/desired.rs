@@ -1,4 +1,5 @@
-//! From what a node is told to everything of ours in its kernel, as it should be. Pure.
+//! Computes the desired kernel network state of a node from its view of the cluster: tunnel devices, routes,
+//! policy rules, sysctls and nftables tables. Does no I/O.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,22 +17,24 @@ use super::settings::{sysctls, sysctls6};
 use super::side::{Block, Family, Side};
 use super::view::{self, Peer, View};
 
-/// The kernel's main table of routes.
+/// Id of the kernel's `main` routing table.
 const MAIN: u32 = 254;
-/// Its table of what is for this node.
+/// Id of the kernel's `local` routing table.
 const LOCAL: u32 = 255;
-/// Taken for the underlay's largest packet, in bytes, while it is unknown.
+/// The underlay MTU that is assumed while the real one is unknown, in bytes.
 pub(super) const USUAL_MTU: u32 = 1_500;
-/// WireGuard fills packets up to a multiple of this, in bytes.
+/// WireGuard pads packets to a multiple of this many bytes.
 const PADDING: u32 = 16;
-/// Least size of a packet that every IPv4 link carries (RFC 791 asks hosts for 576).
+/// Lower bound for the tunnel MTU. RFC 791 requires IPv4 hosts to accept 576 bytes.
 const LEAST_MTU: u32 = 576;
-/// The same of IPv6: a device of less has none (RFC 8200).
+/// The minimum MTU of IPv6 (RFC 8200). A device with a smaller MTU has no IPv6.
 pub const LEAST_MTU6: u32 = 1_280;
-/// Addresses of a node's block that others find in IPv6: the kernel has to be told each.
+/// Maximum number of addresses per node block that get an NDP proxy entry. The kernel needs one entry for
+/// each address.
 const BY_HAND_MAX: u64 = 64;
 
-/// Everything of ours as it should be on this node. Nothing while the node has no number.
+/// Returns the desired state of all kernel objects that Shoal manages on this node. It is empty until the
+/// node has an overlay number.
 #[must_use]
 pub fn desired(view: &View, local: &Local) -> Desired {
     let overlay = view.overlay.subnet;
@@ -65,7 +68,8 @@ pub fn desired(view: &View, local: &Local) -> Desired {
 }
 
 impl Desired {
-    /// The same in IPv6, for what of the view is of IPv6 as well.
+    /// Adds the IPv6 state for `view`, which holds only the dual-stack networks. Skips tunnels with an MTU
+    /// that is too small for IPv6.
     fn add(&mut self, view: &View, side: Side, (address, local): (Ipv4Addr, &Local)) {
         let fits = |end: &End<Device>| end.device.is_some_and(|device| device.mtu >= LEAST_MTU6);
         let lanes: Vec<_> = Lane::ALL
@@ -83,7 +87,8 @@ impl Desired {
             };
             let length = match lane {
                 Lane::Open => view.overlay.subnet.prefix(),
-                // The half for what is sealed: IPv6 takes no gateway that another device reaches without one.
+                // Use the half of the overlay subnet that holds the encrypted addresses. IPv6 rejects a
+                // gateway that is on-link on another device.
                 Lane::Sealed => view.overlay.subnet.prefix() + 1,
             };
             let both = |is: &Interface| [*is, is.beside(side, length)];
@@ -105,7 +110,8 @@ impl Desired {
 }
 
 impl Interface {
-    /// The same on another side, where it reaches the block of that length in IPv4.
+    /// Maps an IPv4 interface address into the family of `side`. `length` is the IPv4 prefix length of the
+    /// on-link subnet.
     fn beside(self, side: Side, length: u8) -> Self {
         let IpAddr::V4(address) = self.address else {
             return self;
@@ -118,10 +124,11 @@ impl Interface {
     }
 }
 
-/// What the node answers for on its bridges: everybody who is not there, and those who are isolated from each other.
+/// Returns the NDP proxy entries for the node's bridges: virtual IPs, containers on other nodes, and local
+/// containers on isolated ports.
 fn proxies(view: &View, side: Side, local: &Local) -> BTreeSet<Proxy> {
     let there = view.endpoints.values().filter(|end| {
-        // Whom a neighbour reaches by itself answers by itself.
+        // A local task that its neighbours reach directly responds to solicitations itself.
         end.node != view.node || local.bridging == Bridging::Plain
     });
     let tasks = there.flat_map(|end| &end.addresses);
@@ -133,7 +140,7 @@ fn proxies(view: &View, side: Side, local: &Local) -> BTreeSet<Proxy> {
         let blocks = network.blocks.iter();
         let blocks = blocks.filter(|(node, _)| **node != view.node || local.bridging == Bridging::Plain);
         blocks.flat_map(|(node, block)| {
-            // The node's own gateway answers by itself.
+            // Skip this node's gateway, for which the kernel responds without a proxy entry.
             let first = u64::from(*node == view.node);
             let all = (first..block.size().min(BY_HAND_MAX)).filter_map(|nth| block.nth(nth));
             all.map(|address| (*id, address))
@@ -152,7 +159,7 @@ fn proxies(view: &View, side: Side, local: &Local) -> BTreeSet<Proxy> {
     proxies.collect()
 }
 
-/// Size of the largest packet inside of the open tunnel, in bytes.
+/// Returns the MTU of the plain tunnel. An `underlay_mtu` of zero means unknown.
 #[must_use]
 pub fn tunnel_mtu(underlay_mtu: u32) -> u32 {
     let underlay = if underlay_mtu == 0 {
@@ -163,15 +170,15 @@ pub fn tunnel_mtu(underlay_mtu: u32) -> u32 {
     underlay.saturating_sub(ours::ENCAPSULATION).max(LEAST_MTU)
 }
 
-/// Size of the largest packet inside of WireGuard, in bytes.
+/// Returns the MTU of the WireGuard device.
 #[must_use]
 pub fn wireguard_mtu(underlay_mtu: u32) -> u32 {
     let inside = tunnel_mtu(underlay_mtu) + ours::ENCAPSULATION - ours::SEALING;
-    // Packets are filled up to such a length before they are sealed.
+    // Round down, because WireGuard pads packets before it encrypts them.
     inside / PADDING * PADDING
 }
 
-/// Size of the largest packet inside of the sealed tunnel where so much fits into the open one, in bytes.
+/// Returns the MTU of the encrypted tunnel, given that of the plain tunnel.
 #[must_use]
 pub fn sealed_mtu(open_mtu: u32) -> u32 {
     wireguard_mtu(open_mtu + ours::ENCAPSULATION) - ours::ENCAPSULATION
@@ -208,7 +215,8 @@ fn open(view: &View, this: &Peer, (address, local): (Ipv4Addr, &Local)) -> End<D
     }
 }
 
-/// Without a device where nothing is encrypted, and while there is no WireGuard to run over: nothing goes out then.
+/// Returns the encrypted tunnel. It has no device if the node has no encrypted network or WireGuard is not
+/// up, and such traffic is then not sent at all.
 fn sealed(view: &View, this: &Peer, local: &Local) -> End<Device> {
     let own = view::seals(view).then(|| this.number.sealed_address_in(view.overlay.subnet));
     let (Some(address), Some(over)) = (own.flatten(), local.wireguard) else {
@@ -237,8 +245,8 @@ fn sealed(view: &View, this: &Peer, local: &Local) -> End<Device> {
     }
 }
 
-/// Remote tasks and blocks through their nodes, virtual IPs here, and for each node a table that leads back to it.
-/// What is encrypted has no route but through the sealed tunnel.
+/// Returns the routes to remote tasks and blocks through their nodes, local routes for virtual IPs, and a
+/// return-path table for each peer. Encrypted networks are routed only through the encrypted tunnel.
 fn routes((view, side): (&View, Side), address: Ipv4Addr, lanes: &[Lane]) -> BTreeSet<Route> {
     let address_of = |lane, peer: &Peer| {
         let address = match lane {
@@ -288,8 +296,9 @@ fn routes((view, side): (&View, Side), address: Ipv4Addr, lanes: &[Lane]) -> BTr
     tasks.chain(blocks).chain(here).chain(back).collect()
 }
 
-/// Replies of tasks on our bridges go back through the node where their connection entered, those of encrypted networks
-/// inside of WireGuard. Only marked packets walk along one rule for each bridge and one for each node; all others pass two.
+/// Returns the policy rules that send a task's replies back through the node where the connection entered,
+/// over WireGuard for encrypted networks. Only marked packets traverse the rules for each bridge and node.
+/// All others evaluate two rules.
 fn rules(view: &View, family: Family) -> BTreeSet<Rule> {
     let rule = |preference, step| Rule {
         family,

@@ -1,4 +1,7 @@
-//! From how things should be and how they are to the steps between, in an order in which each can be done. Pure.
+//! Computes the operations that turn the observed kernel state into the desired state. Does no I/O.
+//!
+//! The operations are ordered so that each one's prerequisites exist. Removals come last, unless the old
+//! object blocks its replacement.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -8,7 +11,7 @@ use super::settings::FORWARDING;
 use super::side::Family;
 use super::table_difference;
 
-/// The steps that make `found` into `desired`; none when it is that already.
+/// Returns the operations that turn `found` into `desired`. The list is empty if they already match.
 #[must_use]
 pub fn difference(desired: &Desired, found: &Found) -> Vec<Op> {
     let mut ops = Vec::new();
@@ -31,7 +34,7 @@ pub fn difference(desired: &Desired, found: &Found) -> Vec<Op> {
         let changes = table_difference::difference(wanted, is).into_iter();
         ops.extend(changes.map(|changes| Op::Ruleset(family, changes)));
     }
-    // What traffic may still use goes last.
+    // Remove obsolete objects last, because traffic may still use them.
     let left = found.asking.difference(&desired.asking);
     ops.extend(left.map(|bridge| Op::RemoveAsking(bridge.clone())));
     let left = found.proxies.difference(&desired.proxies);
@@ -44,7 +47,8 @@ pub fn difference(desired: &Desired, found: &Found) -> Vec<Op> {
     ops
 }
 
-/// True when the device of our name must not stay: there shall be none, or it was made otherwise.
+/// Returns whether the existing device must be deleted, because it is not wanted or has different tunnel
+/// parameters.
 fn device_goes(desired: &End<Device>, found: &End<FoundDevice>) -> bool {
     let Some(is) = found.device else {
         return false;
@@ -98,8 +102,9 @@ fn left_on_device(ops: &mut Vec<Op>, lane: Lane, (desired, found): (&End<Device>
     ops.extend(left.map(|address| Op::RemoveAddress(lane, *address)));
 }
 
-/// Adds routes and rules; answers the removals that can wait. A route to the same place goes before its successor comes,
-/// and a rule for the same packets.
+/// Appends the route and rule additions to `ops`, and returns the route and rule removals that can wait. A
+/// route with the same destination, or a rule with the same selector, is removed before its replacement is
+/// added.
 fn routing(ops: &mut Vec<Op>, desired: &Desired, found: &Found) -> (Vec<Op>, Vec<Op>) {
     let places: BTreeSet<_> = desired
         .routes
@@ -114,13 +119,13 @@ fn routing(ops: &mut Vec<Op>, desired: &Desired, found: &Found) -> (Vec<Op>, Vec
     }
     let wanted = desired.routes.difference(&found.routes);
     ops.extend(wanted.map(|route| Op::AddRoute(*route)));
-    // The kernel takes no second rule for the same packets, whatever it does with them.
+    // The kernel rejects a second rule with the same selector, even if its action differs.
     let packets = |rule: &Rule| (rule.family, rule.preference, rule.from.clone(), rule.mark);
     let wanted: BTreeSet<_> = desired.rules.iter().map(packets).collect();
     let left = found.rules.difference(&desired.rules);
     let (replaced, left): (Vec<_>, Vec<_>) = left.partition(|rule| wanted.contains(&packets(rule)));
     ops.extend(replaced.into_iter().map(|rule| Op::RemoveRule(rule.clone())));
-    // From the end: a rule that leads on finds the one that it leads to.
+    // Add the rules in reverse order, so that the target of each `goto` already exists.
     let wanted = desired.rules.iter().rev();
     let wanted = wanted.filter(|rule| !found.rules.contains(*rule));
     ops.extend(wanted.map(|rule| Op::AddRule(rule.clone())));
@@ -131,7 +136,7 @@ fn routing(ops: &mut Vec<Op>, desired: &Desired, found: &Found) -> (Vec<Op>, Vec
 fn settings(ops: &mut Vec<Op>, desired: &Desired, found: &Found) {
     let wrong = desired.sysctls.iter();
     let wrong = wrong.filter(|(path, value)| found.sysctls.get(*path) != Some(value));
-    // Devices are told to go on listening to routers before the host begins to pass packets on.
+    // Enable forwarding last. Devices must first be configured to keep accepting router advertisements.
     let (last, first): (Vec<_>, Vec<_>) = wrong.partition(|(path, _)| *path == FORWARDING);
     let wrong = first.into_iter().chain(last);
     ops.extend(wrong.map(|(path, value)| Op::SetSysctl(path.clone(), value.clone())));

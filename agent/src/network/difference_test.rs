@@ -10,7 +10,7 @@ use crate::network::ours;
 use crate::network::testing::{PREFIX, local, network, node, put, view, views, virtual_ip, widen};
 use crate::network::view::{EndpointState, View};
 
-/// A kernel that was made what the view says.
+/// Returns a fake kernel that has converged to `view`, and the desired state.
 fn settled(view: &View) -> (FakeKernel, Desired) {
     let kernel = FakeKernel::new(Found {
         local: local(view, 2),
@@ -21,7 +21,8 @@ fn settled(view: &View) -> (FakeKernel, Desired) {
     (kernel, wanted)
 }
 
-/// One round; answers its steps. All of them work, and nothing is left to do.
+/// Runs one reconcile pass and returns its operations. Asserts that all succeed and that a second pass is
+/// empty.
 #[track_caller]
 fn mend(kernel: &FakeKernel, wanted: &Desired) -> Vec<Op> {
     let found = block_on(kernel.look(None)).expect("it looks");

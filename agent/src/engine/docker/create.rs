@@ -1,4 +1,5 @@
-//! From a container plan to the Engine's create request. Every key of a plan is named here, once.
+//! Converts a `ContainerPlan` into the body of the Engine's create-container request. Rejects settings that
+//! the Engine's API version does not support.
 
 use std::collections::HashMap;
 
@@ -15,10 +16,10 @@ use shoal_proto::service::HostPort;
 use super::options;
 use crate::engine::{Attachment, BoundFile, ContainerPlan, EngineError, EngineResult, IsWayOut, Wiring};
 
-/// From this API on (Engine 28) the network with the way out can be named.
+/// First API version (Engine 28) with `GwPriority`, which selects the network of the default route.
 const API_WAY_OUT: (u32, u32) = (1, 48);
 const NANOS_PER_MS: u64 = 1_000_000;
-/// A security option of `docker run` that the API says otherwise: no path of the kernel is hidden or read-only.
+/// A `docker run` security option that the API expresses as empty lists of masked and read-only paths.
 const ALL_PATHS: &str = "systempaths=unconfined";
 
 pub(super) fn body(
@@ -81,7 +82,7 @@ fn host_config(plan: &ContainerPlan, log: &LogDriver, api: (u32, u32)) -> Engine
         log_config: Some(log_config(log)),
         network_mode: Some(network_mode(plan)),
         port_bindings: port_bindings(&plan.host_ports),
-        // A task is never restarted in place.
+        // The Engine must not restart the container: a failed task is replaced by a new one.
         restart_policy: Some(RestartPolicy {
             name: Some(RestartPolicyNameEnum::NO),
             maximum_retry_count: None,
@@ -131,7 +132,8 @@ fn mounts(plan: &ContainerPlan, api: (u32, u32)) -> EngineResult<Vec<EngineMount
     asked.chain(files).collect()
 }
 
-/// Where memory with options that a `Mount` has no fields for is seen, and all its options in the words of `mount`.
+/// Returns the destination and the `mount` option string of a tmpfs mount with options that the Engine's
+/// `Mount` type cannot express. Returns `None` for all other mounts.
 fn memory(mount: &Mount) -> Option<(String, String)> {
     let MountKind::Tmpfs {
         size_bytes,
@@ -151,7 +153,7 @@ fn memory(mount: &Mount) -> Option<(String, String)> {
     Some((mount.destination.clone(), words.join(",")))
 }
 
-/// `Mount`, never `Binds`: those make a directory where the source is missing.
+/// Binds a secret or config file. Uses `Mount` because `Binds` creates a directory if the source is missing.
 fn file_mount(file: &BoundFile) -> EngineMount {
     EngineMount {
         target: Some(file.destination.clone()),
@@ -325,9 +327,9 @@ fn networking(plan: &ContainerPlan, api: (u32, u32)) -> Option<NetworkingConfig>
     })
 }
 
-/// How a container is on one network.
+/// Returns the endpoint settings for one network attachment.
 pub(super) fn endpoint(attachment: &Attachment, api: (u32, u32)) -> EndpointSettings {
-    // Older ones take the same one by themselves: `way_out` follows their order.
+    // Older Engines pick the same network by themselves, because `way_out` mirrors their ordering.
     let chosen = attachment.way_out == IsWayOut::Yes && api >= API_WAY_OUT;
     EndpointSettings {
         gw_priority: chosen.then_some(1),
@@ -351,7 +353,7 @@ fn port_bindings(ports: &[HostPort]) -> Option<PortMap> {
     for port in ports {
         let bound = PortBinding {
             host_ip: port.host_ip.map(|address| address.to_string()),
-            // Empty lets the Engine choose.
+            // An empty string lets the Engine choose the port.
             host_port: Some(if port.published_port == 0 {
                 String::new()
             } else {
@@ -366,7 +368,7 @@ fn port_bindings(ports: &[HostPort]) -> Option<PortMap> {
     (!map.is_empty()).then_some(map)
 }
 
-/// From `IP name…` to the Engine's `name:IP`.
+/// Converts `IP name...` lines into the Engine's `name:IP` entries.
 fn extra_hosts(lines: &[String]) -> EngineResult<Vec<String>> {
     let mut out = Vec::new();
     for line in lines {

@@ -1,5 +1,7 @@
-//! Commands in running containers. Their bytes are read here and not by the client: it takes a terminal's output that
-//! begins with a byte below 3 for a frame, and waits for the rest of it.
+//! Runs commands in containers through the Engine's exec API.
+//!
+//! This module reads the attached stream itself, because bollard mistakes terminal output that starts with a
+//! byte below 3 for a frame header and then waits for the rest of the frame.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,16 +22,16 @@ use super::{DockerEngine, words};
 use crate::engine::exec::{Execution, Output};
 use crate::engine::{EngineError, EngineResult};
 
-/// Longest answer of the Engine before a command's bytes begin.
+/// Maximum size of a header line or an error body in the response to an exec start request.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
-/// What goes before the bytes of a command without a terminal: which stream, and how many follow.
+/// Size of the frame header, which holds the stream id and the payload length. Terminal output has no frames.
 const FRAME_HEAD_BYTES: usize = 8;
-/// From this API on (Engine 23) a terminal is made with its size.
+/// First API version (Engine 23) that accepts an initial terminal size.
 const API_CONSOLE_SIZE: (u32, u32) = (1, 42);
-/// A terminal is there a moment after its command was asked for.
+/// Attempts to set the initial terminal size. The terminal exists only a moment after the command starts.
 const RESIZE_ATTEMPTS: u32 = 10;
 const RESIZE_PAUSE: Duration = Duration::from_millis(20);
-/// A command that was told that its terminal is gone ends within this time, or by force.
+/// Time between SIGHUP and SIGKILL.
 const HANG_UP_GRACE: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
@@ -94,7 +96,8 @@ pub(super) async fn run(
     Ok(Execution {
         id,
         output: futures::stream::try_unfold(frames, Frames::next).boxed(),
-        // Kept by whoever has nothing to say as well: the Engine takes its end for the asker's.
+        // The caller must keep the write half even without input, because the Engine treats its closing as a
+        // client disconnect.
         input: Some(Box::pin(write)),
     })
 }
@@ -109,7 +112,7 @@ type Read = tokio::io::Chain<std::io::Cursor<Bytes>, OwnedReadHalf>;
 
 enum StartError {
     Io(std::io::Error),
-    /// In the Engine's words.
+    /// The Engine rejected the request with this message.
     Refused(String),
 }
 
@@ -119,7 +122,7 @@ impl From<std::io::Error> for StartError {
     }
 }
 
-/// Starts a command; what follows on the connection are its bytes.
+/// Starts an exec instance and upgrades the connection, which then carries the command's input and output.
 async fn start(socket: &Path, id: &str, body: &str) -> Result<BufReader<UnixStream>, StartError> {
     let mut stream = UnixStream::connect(socket).await?;
     let asked = format!(
@@ -156,21 +159,21 @@ async fn start(socket: &Path, id: &str, body: &str) -> Result<BufReader<UnixStre
     Err(StartError::Refused(message.unwrap_or(first)))
 }
 
-/// How a command's output comes.
+/// The encoding of a command's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Shape {
-    /// As it is: a terminal's.
+    /// Raw bytes from a terminal.
     Plain,
-    /// With a head before each piece that says of which stream it is.
+    /// Stdout and stderr multiplexed into frames.
     Framed,
 }
 
 struct Frames {
     read: Read,
     shape: Shape,
-    /// Of the present frame.
+    /// Whether the current frame belongs to stderr.
     stderr: bool,
-    /// Bytes of it that have not come yet.
+    /// Bytes of the current frame that have not been read yet.
     left: usize,
 }
 
@@ -236,7 +239,8 @@ pub(super) async fn inspect(engine: &DockerEngine, id: &str) -> EngineResult<Exe
     seen.map_err(|error| engine.refine(error))
 }
 
-/// The Engine has no word for this: the process is told by its number, if it is one of that container.
+/// Sends SIGHUP to a command, and SIGKILL if it still runs after the grace period. The Engine has no API for
+/// this, so the agent signals the process by its pid.
 pub(super) async fn hang_up(engine: &DockerEngine, id: &str) -> EngineResult<()> {
     if !tell(engine, id, Signal::HUP).await? {
         return Ok(());
@@ -251,7 +255,8 @@ pub(super) async fn hang_up(engine: &DockerEngine, id: &str) -> EngineResult<()>
     tell(engine, id, Signal::KILL).await.map(drop)
 }
 
-/// Sends a signal to a command and what it started; answers whether it was still there.
+/// Signals a command's process group, after verifying that the pid belongs to the container's cgroup. Returns
+/// whether the command was still running.
 async fn tell(engine: &DockerEngine, id: &str, signal: Signal) -> EngineResult<bool> {
     let seen = match inspect(engine, id).await {
         Err(EngineError::Missing(_)) => return Ok(false),
@@ -267,7 +272,8 @@ async fn tell(engine: &DockerEngine, id: &str, signal: Signal) -> EngineResult<b
             format!("process {pid:?} is not seen to be one of container {container}, and is left alone");
         return Err(EngineError::Refused(words));
     }
-    // The runtime makes each command the leader of a session of its own. Gone meanwhile is as good.
+    // The runtime makes each command a session leader, so its pid is also its group id. The process may have
+    // exited meanwhile, which is fine.
     kill_process_group(pid, signal).ok();
     Ok(true)
 }

@@ -1,4 +1,4 @@
-//! Images: fetched and asked about, in the registry's own words.
+//! Inspects, pulls, loads and resolves images. Errors keep the registry's own message.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,14 +14,14 @@ use super::DockerEngine;
 use super::auth::to_engine;
 use crate::engine::{Credentials, EngineError, EngineResult, Resolved};
 
-/// Longest silence in the middle of a pull.
+/// A pull fails after this long without progress.
 const PULL_STALL_S: u64 = 300;
-/// Longest wait for a registry's word about a reference.
+/// Timeout for resolving a reference in the registry.
 const RESOLVE_TIMEOUT_S: u64 = 60;
-/// Longest time that an image may be on its way from an operator.
+/// Timeout for loading an image archive that an operator uploads.
 const LOAD_MAX: Duration = Duration::from_secs(24 * 3_600);
 
-/// A local image. `None` if the node does not have it.
+/// Inspects a local image. Returns `None` if the node does not have it.
 pub(super) async fn inspect(engine: &DockerEngine, reference: &str) -> EngineResult<Option<ImageInspect>> {
     let response = match engine.client()?.inspect_image(reference).await {
         // The containerd store omits fields that bollard requires if an image shares its layers with a loaded one.
@@ -69,7 +69,7 @@ pub(super) async fn load(
     engine: &DockerEngine,
     archive: BoxStream<'static, std::io::Result<Bytes>>,
 ) -> EngineResult<()> {
-    // It answers when it has read all, and that comes over somebody's line.
+    // The Engine responds only after reading the whole archive, which may arrive over a slow link.
     let client = engine.patient(LOAD_MAX)?;
     let options = ImportImageOptionsBuilder::new().quiet(true).build();
     let mut news = Box::pin(client.import_image_stream(options, archive, None));
@@ -79,7 +79,7 @@ pub(super) async fn load(
     Ok(())
 }
 
-/// The registry's words with the image they are about; silence stays silence.
+/// Adds the image reference to a pull error. Errors for an unreachable Engine pass through unchanged.
 fn about(reference: &str, error: EngineError) -> EngineError {
     match error {
         EngineError::Silent(words) => EngineError::Silent(words),
@@ -88,7 +88,8 @@ fn about(reference: &str, error: EngineError) -> EngineError {
     }
 }
 
-/// Names the image once. The containerd image store prefixes its errors with an error class and the image's name.
+/// Formats a pull error that names the image once. The containerd image store prefixes its errors with an
+/// error class and the image's name.
 fn pull_error(reference: &str, message: &str) -> String {
     let cause = message
         .split_once("failed to resolve reference \"")
@@ -136,7 +137,7 @@ pub(super) async fn resolve(
     })
 }
 
-/// Without a tag the Engine would fetch all of them.
+/// Appends `:latest` to a reference without a tag or digest. The Engine would otherwise pull all tags.
 fn with_tag(reference: &str) -> String {
     let last = reference.rsplit('/').next().unwrap_or(reference);
     if last.contains(':') || reference.contains('@') {

@@ -1,4 +1,5 @@
-//! A node's part of the cluster's networks: a bridge each, with the addresses that the cluster gave to this node.
+//! Creates and removes the Engine's bridge networks. Each cluster network is one bridge on the node,
+//! configured with the address block that the cluster allocated to this node.
 
 use std::collections::HashMap;
 use std::net::Ipv6Addr;
@@ -11,17 +12,17 @@ use shoal_proto::subnet::Subnet;
 use super::{DockerEngine, by_label, create};
 use crate::engine::{Attachment, EngineError, EngineResult, LABEL_CLUSTER, LABEL_NETWORK, NetworkPlan};
 
-/// Name of a bridge in the kernel.
+/// Sets the name of the bridge device.
 const OPTION_BRIDGE: &str = "com.docker.network.bridge.name";
-/// Whether the Engine puts the node's address in the place of a container's.
+/// Controls whether the Engine masquerades the containers' outgoing traffic.
 const OPTION_MASQUERADE: &str = "com.docker.network.bridge.enable_ip_masquerade";
-/// Who may reach containers from outside, as far as the Engine is concerned.
+/// Control whether the Engine lets other hosts route directly to containers, for IPv4 and IPv6.
 const OPTIONS_GATEWAY_MODE: [&str; 2] = [
     "com.docker.network.bridge.gateway_mode_ipv4",
     "com.docker.network.bridge.gateway_mode_ipv6",
 ];
-/// From this API on (Engine 28) the Engine keeps everybody from containers unless [`OPTIONS_GATEWAY_MODE`] say
-/// otherwise, which those of Engine 27 cannot.
+/// First API version (Engine 28) that blocks direct routing to containers unless [`OPTIONS_GATEWAY_MODE`]
+/// select `nat-unprotected`. Engine 27 rejects that mode.
 const API_UNPROTECTED: (u32, u32) = (1, 48);
 const OVERLAP_RETRIES: u32 = 8;
 const OVERLAP_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(500);
@@ -49,8 +50,8 @@ pub(super) async fn connect(
     }
 }
 
-/// Creates the network unless it exists. The Engine holds a subnet a little longer than it lists the network, and finishes a
-/// request whose task was cancelled, so an overlap is retried before it counts.
+/// Creates the network unless it exists. Retries if the subnet overlaps, because the Engine holds a subnet a
+/// little longer than it lists the network, and also completes requests of cancelled jobs.
 pub(super) async fn ensure(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<()> {
     for _ in 0..OVERLAP_RETRIES {
         match ensure_once(engine, plan).await {
@@ -85,7 +86,7 @@ async fn ensure_once(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<
         .map_err(|error| engine.refine(error))
     {
         Ok(_) => Ok(()),
-        // Another task of this node was faster.
+        // Another task on this node created the network first.
         Err(EngineError::Conflict(_)) => Ok(()),
         Err(EngineError::Refused(words)) if words.contains("already exists") => Ok(()),
         Err(error) => Err(error),
@@ -99,8 +100,8 @@ pub(super) async fn remove(engine: &DockerEngine, name: &str) -> EngineResult<()
     }
 }
 
-/// The network of exactly this name. Asked for one that it lacks, such as `db`, the Engine would answer with any whose id
-/// begins so.
+/// Finds a network by its exact name. An inspect call is not safe here: if no network is named `db`, the
+/// Engine returns any network with an id that starts with `db`.
 async fn named(engine: &DockerEngine, name: &str) -> EngineResult<Option<Network>> {
     let options = ListNetworksOptionsBuilder::new()
         .filters(&HashMap::from([("name", vec![name])]))
@@ -122,8 +123,8 @@ fn same_label(plan: &NetworkPlan, labels: &HashMap<String, String>, label: &str)
     labels.contains_key(label) && labels.get(label) == plan.labels.get(label)
 }
 
-/// Networks of a cluster lie apart. One of ours where this one is to be was removed from the cluster, and the sweeper has
-/// not come by yet.
+/// Removes this cluster's networks that overlap the planned subnet. Cluster networks never overlap, so these
+/// were deleted from the cluster and the sweeper has not removed them yet.
 async fn remove_overlapping(engine: &DockerEngine, plan: &NetworkPlan) -> EngineResult<()> {
     let (Some(subnet), Some(cluster)) = (plan.subnet, plan.labels.get(LABEL_CLUSTER)) else {
         return Ok(());
@@ -143,7 +144,7 @@ async fn remove_overlapping(engine: &DockerEngine, plan: &NetworkPlan) -> Engine
     Ok(())
 }
 
-/// Takes away a network that was removed from the cluster and stands in the way of another.
+/// Removes a network that was deleted from the cluster and conflicts with a new one.
 async fn remove_leftover(engine: &DockerEngine, name: &str, id: &str) -> EngineResult<()> {
     match remove_by_id(engine, id).await {
         Err(EngineError::Refused(words) | EngineError::Conflict(words)) => {
@@ -155,7 +156,7 @@ async fn remove_leftover(engine: &DockerEngine, name: &str, id: &str) -> EngineR
     }
 }
 
-/// Whether the Engine's network has the addresses and the bridge that are wanted now.
+/// Returns whether an existing network has the planned addresses and bridge name.
 fn is_as_planned(plan: &NetworkPlan, found: &Network) -> bool {
     if plan.subnet.is_none() {
         return true;
@@ -176,7 +177,7 @@ fn is_as_planned(plan: &NetworkPlan, found: &Network) -> bool {
     families && ipam_configs(plan).iter().all(is_there) && bridge == Some(&plan.bridge)
 }
 
-/// What the Engine is told of addresses: of IPv4 ones, and of those beside them.
+/// Returns the IPAM configuration for IPv4 and, on a dual-stack network, for IPv6.
 fn ipam_configs(plan: &NetworkPlan) -> Vec<IpamConfig> {
     let config = |subnet: String, block: Option<(String, String)>| {
         let (gateway, ip_range) = block.unzip();
@@ -208,10 +209,10 @@ fn network_request(plan: &NetworkPlan, api: (u32, u32)) -> NetworkCreateRequest 
     if plan.subnet.is_some() {
         let mut set = |name: &str, value: String| options.insert(name.to_owned(), value);
         set(OPTION_BRIDGE, plan.bridge.clone());
-        // The agent's rules do it, for what leaves the cluster only.
+        // The agent's own rules masquerade only the traffic that leaves the cluster.
         set(OPTION_MASQUERADE, "false".to_owned());
         if api >= API_UNPROTECTED {
-            // The Engine would drop what comes through the tunnel; who may call whom is said by the agent's rules.
+            // The Engine would drop traffic from the tunnel. The agent's own rules enforce network isolation.
             let families = if plan.prefix.is_some() { 2 } else { 1 };
             for option in &OPTIONS_GATEWAY_MODE[..families] {
                 set(option, "nat-unprotected".to_owned());
@@ -226,7 +227,7 @@ fn network_request(plan: &NetworkPlan, api: (u32, u32)) -> NetworkCreateRequest 
         driver: Some("bridge".to_owned()),
         internal: Some(plan.internal),
         attachable: Some(true),
-        // Said in both cases: an Engine may have another default.
+        // Always explicit, because the Engine's default is configurable.
         enable_ipv6: Some(plan.prefix.is_some()),
         ipam: plan.subnet.map(|_| Ipam {
             config: Some(ipam_configs(plan)),
@@ -244,7 +245,8 @@ mod tests {
 
     use super::{NetworkPlan, network_request};
 
-    /// What Engines of that API are asked for, of a network with IPv6 or without.
+    /// Returns the driver options requested from an Engine with this API version, for a network with or
+    /// without IPv6.
     fn options(api: (u32, u32), prefix: Option<&str>) -> HashMap<String, String> {
         let plan = NetworkPlan {
             name: "front".to_owned(),
@@ -268,7 +270,8 @@ mod tests {
 
     #[test]
     fn engines_that_keep_others_from_containers_are_told_to_leave_that_to_us() {
-        // Engine 28, and 29 with nftables as without, drop what is routed to a container unless its network says this.
+        // Engines 28 and 29, with either firewall backend, drop packets routed to a container unless its
+        // network has this mode.
         for api in [(1, 48), (1, 52)] {
             let four = options(api, None);
             assert_eq!(four.get(MODES[0]).map(String::as_str), Some("nat-unprotected"));

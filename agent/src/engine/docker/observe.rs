@@ -1,4 +1,5 @@
-//! What the Engine shows, in our words: lists, inspections, events, output, facts.
+//! Converts the Engine's responses (system info, container lists, inspections, events and logs) into the
+//! agent's types.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use crate::engine::{
 };
 use crate::network::way_out::WayOut;
 
-/// Longest piece of a health check's output that is passed on.
+/// Maximum number of characters of a health check's output that are reported.
 const HEALTH_OUTPUT_MAX: usize = 300;
 
 pub(super) fn info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
@@ -57,7 +58,8 @@ pub(super) fn info(info: SystemInfo, api: (u32, u32)) -> EngineInfo {
 pub(super) fn listed(summary: ContainerSummary) -> Option<Listed> {
     let task = summary.labels?.get(LABEL_TASK)?.parse().ok()?;
     let state = state(summary.state?);
-    // Only the text says it on every API: `Up 2 minutes (healthy)`, `Up 1 second (health: starting)`.
+    // Only the status text has the health in every API version: `Up 2 minutes (healthy)`, `Up 1 second
+    // (health: starting)`.
     let status = summary.status.unwrap_or_default();
     let health = ["(healthy)", "(unhealthy)", "(health: starting)"]
         .into_iter()
@@ -70,7 +72,7 @@ pub(super) fn listed(summary: ContainerSummary) -> Option<Listed> {
     })
 }
 
-/// Where a container is, by its line in the list.
+/// Converts the state of a container list entry.
 pub(super) const fn state(word: ContainerSummaryStateEnum) -> ContainerState {
     match word {
         ContainerSummaryStateEnum::CREATED => ContainerState::Created,
@@ -89,7 +91,7 @@ fn health_word(text: &str) -> &'static str {
     }
 }
 
-/// None when it is not one of ours.
+/// Converts an inspect response. Returns `None` if the container has no valid task label.
 pub(super) fn observed(seen: ContainerInspectResponse) -> Option<Observed> {
     let labels = seen.config.and_then(|config| config.labels).unwrap_or_default();
     let task = labels.get(LABEL_TASK)?.parse().ok()?;
@@ -153,7 +155,7 @@ fn health(health: EngineHealth) -> Option<Health> {
             Some(Health::Unhealthy(match code.filter(|code| *code >= 0) {
                 Some(code) if output.is_empty() => format!("check ended with {code} and said nothing"),
                 Some(code) => format!("check ended with {code}: {output}"),
-                // The Engine's word for a check that did not end by itself.
+                // The Engine reports a negative code for a check that did not exit by itself.
                 None => format!("check failed: {output}"),
             }))
         }
@@ -182,7 +184,7 @@ fn host_ports(settings: &NetworkSettings) -> Vec<(u16, u16)> {
             .filter_map(|bound| bound.host_port.as_ref()?.parse().ok());
         out.extend(outside.map(|outside| (inside, outside)));
     }
-    // The Engine lists IPv4 and IPv6 apart.
+    // The Engine lists each port once for IPv4 and once for IPv6.
     out.sort_unstable();
     out.dedup();
     out
@@ -192,7 +194,7 @@ pub(super) fn event(message: EventMessage) -> Option<EngineEvent> {
     let actor = message.actor?;
     let task = actor.attributes?.get(LABEL_TASK)?.parse().ok()?;
     let what = message.action?;
-    // Every health check is three such events.
+    // Skip exec events: every health check emits three of them.
     let noise = what.starts_with("exec_");
     (!noise).then_some(EngineEvent {
         container: actor.id?,
@@ -223,8 +225,9 @@ pub(super) fn log_chunk(output: LogOutput) -> LogChunk {
     LogChunk { stderr, time, bytes }
 }
 
-/// The Engine stores a long line in parts of 16 KiB that share one timestamp. A terminal's stream has no frames, so that
-/// timestamp appears inside the line before each further part.
+/// Removes repeated timestamps from a terminal's log line. The Engine stores a long line in parts of 16 KiB
+/// that share one timestamp. A terminal's stream has no frames, so that timestamp appears inside the line
+/// before each further part.
 fn without_repeats(mut line: &[u8], prefix: &[u8]) -> Vec<u8> {
     let mut cleaned = Vec::with_capacity(line.len());
     while let Some(at) = line.windows(prefix.len()).position(|window| window == prefix) {

@@ -1,14 +1,15 @@
-//! From the options that are for the Engine alone to the part of its create request that says them.
+//! Converts `EngineOptions`, which Shoal passes through to the Engine, into fields of the create request's
+//! `HostConfig`.
 
 use bollard::models::{HostConfig, HostConfigCgroupnsModeEnum, ResourcesBlkioWeightDevice, ThrottleDevice};
 use shoal_proto::engine::{BlockIo, DeviceRate, EngineOptions, Space};
 
 use super::create::{nonzero, signed, some_list};
 
-/// Adds them to what is said already.
+/// Adds the options to `config`.
 pub(super) fn add(config: HostConfig, options: &EngineOptions) -> HostConfig {
     let text = |text: &String| (!text.is_empty()).then(|| text.clone());
-    // Its own is what these are by default, and the Engine has no word for it.
+    // These namespaces are private by default, and the API has no explicit value for that.
     let of_host = |space: Space| (space == Space::Host).then(|| "host".to_owned());
     let io = &options.block_io;
     HostConfig {
@@ -66,7 +67,8 @@ mod tests {
 
     use super::add;
 
-    /// Not every kernel has these, and an Engine forgets what its kernel lacks: the request is looked at instead.
+    /// Checks the request, not a container, because the Engine silently discards settings that its kernel
+    /// does not support.
     #[test]
     fn shares_of_devices_and_memory_are_asked_for() {
         let rate = |rate| {

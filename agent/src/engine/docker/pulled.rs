@@ -1,5 +1,5 @@
-//! The ledger of the images that this agent pulled. Only those are ever pruned: an image that was shipped, built or already
-//! on the node is not in it.
+//! The ledger of the images that this agent pulled. Only these are pruned, never an image that was uploaded,
+//! built or already on the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -12,22 +12,24 @@ use super::{DockerEngine, image};
 use crate::engine::EngineResult;
 use crate::{atomic_file, clock};
 
-/// An image that no revision has named yet stays for this long, because `stack pull` runs ahead of its deploy.
+/// How long to keep an image that no revision has referenced yet. `stack pull` fetches images ahead of their
+/// deploy.
 const UNUSED_GRACE_MS: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct PulledImage {
-    /// If the reference has another id now, somebody else has tagged or loaded that image.
+    /// The image id after the pull. If the reference has another id later, the image was retagged or loaded
+    /// outside the ledger and must stay.
     id: Option<String>,
     pulled_at: Timestamp,
-    /// Whether a revision has named it.
+    /// Whether a revision has ever referenced the image.
     was_kept: bool,
 }
 
-/// By the reference that was pulled.
+/// Pulled images by reference.
 type Ledger = BTreeMap<String, PulledImage>;
 
-/// A ledger that is missing or damaged only means that its images stay.
+/// Reads the ledger. A missing or corrupt file counts as empty, so its images are never pruned.
 fn load(file: &Path) -> Ledger {
     std::fs::read(file)
         .ok()
@@ -42,7 +44,7 @@ fn save(file: &Path, ledger: &Ledger) {
     }
 }
 
-/// What identifies an image's content: its digest, or else the whole reference.
+/// Returns the digest of a reference, or the whole reference if it has none.
 fn key(reference: &str) -> &str {
     reference.split_once('@').map_or(reference, |(_, digest)| digest)
 }
@@ -91,7 +93,8 @@ pub(super) async fn prune(engine: &DockerEngine, keep: &[String]) -> EngineResul
     Ok(())
 }
 
-/// Returns whether the image is gone. The Engine refuses to delete one that a container uses.
+/// Deletes an image and returns whether its ledger entry can be dropped. The Engine does not delete an image
+/// that a container uses.
 async fn remove(engine: &DockerEngine, reference: &str, pulled: &PulledImage) -> EngineResult<bool> {
     if image::inspect(engine, reference)
         .await?

@@ -1,4 +1,5 @@
-//! Containers and volumes: each call leaves things as asked, however often it is repeated.
+//! Creates, stops and removes containers, reads files from them, and creates volumes. Every operation is
+//! idempotent.
 
 use std::fs::Permissions;
 use std::io;
@@ -20,11 +21,11 @@ use crate::engine::{
     ContainerPlan, EngineError, EngineResult, LABEL_CLUSTER, LABEL_TASK, VolumePlan, Wiring,
 };
 
-/// How much longer than its grace a stop may take before the Engine counts as silent.
+/// Time added to the grace period before a stop request times out.
 const STOP_SLACK_MS: u64 = 30_000;
-/// Largest file that is read out of a container.
+/// Maximum size of a file read from a container.
 const FILE_BYTES_MAX: usize = 1 << 20;
-/// One block of a tar archive.
+/// Block size of a tar archive, in bytes.
 const TAR_BLOCK: usize = 512;
 
 pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult<String> {
@@ -55,7 +56,7 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
         Err(error) => return Err(error),
     };
     if let Wiring::Bridges(attachments) = &plan.wiring {
-        // Before API 1.44 a container is made on one network only.
+        // Before API 1.44 a create request accepts only one network.
         for attachment in attachments.iter().skip(1) {
             network::connect(engine, &id, attachment).await?;
         }
@@ -63,8 +64,8 @@ pub(super) async fn create(engine: &DockerEngine, plan: &ContainerPlan) -> Engin
     Ok(id)
 }
 
-/// The container's log driver. A plan without one gets the Engine's default driver, and size limits if that is `json-file`,
-/// which otherwise grows until the disk is full.
+/// Returns the container's log driver. A plan without one gets the Engine's default driver, and size limits
+/// if that is `json-file`, which otherwise grows until the disk is full.
 async fn log_driver(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult<LogDriver> {
     let mut bounded = LogDriver::bounded_default();
     if !plan.log.name.is_empty() || engine.default_log_driver().await? != bounded.name {
@@ -74,7 +75,8 @@ async fn log_driver(engine: &DockerEngine, plan: &ContainerPlan) -> EngineResult
     Ok(bounded)
 }
 
-/// The name is taken: by our own earlier try whose answer was lost, or by a stranger.
+/// Resolves a name conflict. Returns the existing container's id if it belongs to the same task, as after a
+/// create request that lost its response. Otherwise returns the conflict.
 async fn adopt(engine: &DockerEngine, plan: &ContainerPlan, words: String) -> EngineResult<String> {
     let found = engine.client()?.inspect_container(&plan.name, None).await;
     let found = found.map_err(|error| engine.refine(error))?;
@@ -88,7 +90,8 @@ async fn adopt(engine: &DockerEngine, plan: &ContainerPlan, words: String) -> En
     }
 }
 
-/// Paths of the host that were asked to be made: the Engine does it from API 1.42 on only.
+/// Creates the missing source paths of bind mounts that have `create` set. The Engine can do this only from
+/// API 1.42.
 async fn make_bind_sources(plan: &ContainerPlan) -> EngineResult<()> {
     for mount in &plan.spec.mounts {
         if let MountKind::Bind {
@@ -162,7 +165,7 @@ pub(super) async fn ensure_volume(engine: &DockerEngine, plan: &VolumePlan) -> E
         labels: Some(plan.labels.clone().into_iter().collect()),
         ..VolumeCreateRequest::default()
     };
-    // The Engine answers with the volume that is there, and refuses another driver under the same name.
+    // The Engine returns an existing volume of this name, or an error if that has a different driver.
     engine.succeeded(engine.client()?.create_volume(request).await)
 }
 
@@ -189,7 +192,7 @@ pub(super) async fn read_file(
     Ok(first_file(&archive))
 }
 
-/// Content of the first regular file of a tar archive.
+/// Returns the content of the first entry of a tar archive, if that is a regular file.
 fn first_file(archive: &[u8]) -> Option<Vec<u8>> {
     let header = archive.get(..TAR_BLOCK)?;
     let digits = std::str::from_utf8(&header[124..136]).ok()?;

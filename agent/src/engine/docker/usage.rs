@@ -1,4 +1,4 @@
-//! What containers use, as the Engine reads it from the kernel.
+//! Reads a container's resource usage from the Engine's stats endpoint.
 
 use bollard::models::{ContainerMemoryStats, ContainerStatsResponse};
 use bollard::query_parameters::StatsOptionsBuilder;
@@ -23,7 +23,7 @@ fn usage(stats: &ContainerStatsResponse) -> Usage {
     let cpu = stats.cpu_stats.as_ref().and_then(|cpu| cpu.cpu_usage.as_ref());
     let memory = stats.memory_stats.as_ref();
     let networks = || stats.networks.iter().flatten().map(|(_, network)| network);
-    // The Engine's own time of the look: its answer may be late.
+    // Use the Engine's sample time, because the response may be delayed.
     let at = stats.read.map(|at| at.unix_timestamp_nanos());
     Usage {
         at_ns: at.and_then(|at| u64::try_from(at).ok()).unwrap_or_default(),
@@ -40,11 +40,12 @@ fn usage(stats: &ContainerStatsResponse) -> Usage {
     }
 }
 
-/// As `docker stats` has it: without files that nobody has used for a while, which the kernel drops when it needs room.
+/// Returns the memory usage as `docker stats` computes it: without the inactive file cache, which the kernel
+/// can reclaim.
 fn needed(memory: &ContainerMemoryStats) -> u64 {
     let used = memory.usage.unwrap_or_default();
     let stats = memory.stats.as_ref();
-    // The first is of control groups version 1, the second of version 2.
+    // cgroup v1 uses the first key, cgroup v2 the second.
     let idle = stats.and_then(|stats| {
         stats
             .get("total_inactive_file")

@@ -1,5 +1,7 @@
-//! Volumes: what is there and who has it, and the way to their files. The Engine reads and writes those through a container
-//! that is made and never started, so that every driver and every kind of Engine is served alike.
+//! Lists, removes, exports, imports and swaps volumes.
+//!
+//! Files are read and written through the archive API of a helper container that mounts the volume and is
+//! never started. This works the same for every volume driver and every kind of Engine.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -26,17 +28,18 @@ use crate::engine::{
     VolumeUser,
 };
 
-/// An image without a file: all that a container needs which never runs.
+/// An image without files, which is enough for a container that never runs.
 const EMPTY_IMAGE: &str = "shoal-empty";
 const EMPTY_TAG: &str = "1";
-/// An archive without a file: two empty blocks.
+/// An empty tar archive: two zeroed blocks.
 const EMPTY_ARCHIVE: [u8; 1_024] = [0; 1_024];
-/// Where a carrier has its volume, and so the folder that archives begin with: its owner and mode are kept like others'.
+/// The volume's mount point in the helper container. It is also the top-level directory of archives, so the
+/// owner and mode of the volume's root are preserved.
 const FOLDER: &str = "/data";
-/// Longest time that the Engine may take to write or to remove the files of a volume.
+/// Timeout for writing or deleting the files of a volume.
 const FILES_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// All volumes, and who has them.
+/// Lists all volumes with the containers that mount them.
 pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineResult<Vec<VolumeSeen>> {
     let client = engine.client()?;
     let options = ListContainersOptionsBuilder::new().all(true).build();
@@ -69,7 +72,7 @@ pub(super) async fn list(engine: &DockerEngine, cluster: ClusterId) -> EngineRes
     Ok(listed.volumes.unwrap_or_default().into_iter().map(seen).collect())
 }
 
-/// The volumes that a container has, by name.
+/// Returns the name of each volume that a container mounts, with the details of that mount.
 fn users_in(summary: &ContainerSummary, cluster: ClusterId) -> Vec<(String, VolumeUser)> {
     let labels = summary.labels.clone().unwrap_or_default();
     let ours = labels.get(LABEL_CLUSTER).is_some_and(|of| cluster.text() == **of);
@@ -107,7 +110,7 @@ pub(super) async fn remove(engine: &DockerEngine, name: &str) -> EngineResult<()
     }
 }
 
-/// A container that has a volume and never runs; it goes with this.
+/// A helper container that mounts a volume and never runs. Dropping it removes the container.
 struct Carrier {
     engine: DockerEngine,
     id: String,
@@ -116,7 +119,7 @@ struct Carrier {
 
 impl Drop for Carrier {
     fn drop(&mut self) {
-        // Without a runtime the agent is about to end; what stays is removed when it starts again.
+        // Without a runtime the agent is exiting. It removes leftover helper containers at its next start.
         let runtime = tokio::runtime::Handle::try_current();
         if let (true, Ok(runtime)) = (self.is_there, runtime) {
             let (engine, id) = (self.engine.anew(), self.id.clone());
@@ -134,7 +137,8 @@ async fn remove_carrier(engine: &DockerEngine, id: &str) {
 impl Carrier {
     async fn new(engine: &DockerEngine, cluster: ClusterId, volume: &str) -> EngineResult<Self> {
         let client = engine.client()?;
-        // A container would make it, and an archive of nothing would look like a backup.
+        // Creating the container would create a missing volume, and its empty archive would look like a valid
+        // backup.
         engine.succeeded(client.inspect_volume(volume).await)?;
         let make = || client.create_container(None::<CreateContainerOptions>, body(cluster, volume));
         let made = match make().await.map_err(|error| engine.refine(error)) {
@@ -151,7 +155,7 @@ impl Carrier {
         })
     }
 
-    /// Returns when nothing has the volume any more.
+    /// Removes the container and waits until it has released the volume.
     async fn close(mut self) {
         remove_carrier(&self.engine, &self.id).await;
         self.is_there = false;
@@ -175,7 +179,7 @@ fn body(cluster: ClusterId, volume: &str) -> ContainerCreateBody {
     ];
     ContainerCreateBody {
         image: Some(format!("{EMPTY_IMAGE}:{EMPTY_TAG}")),
-        // The Engine wants a word here.
+        // The Engine requires a command.
         cmd: Some(vec!["never-started".to_owned()]),
         labels: Some(HashMap::from(labels)),
         host_config: Some(HostConfig {
@@ -199,7 +203,7 @@ async fn make_empty_image(engine: &DockerEngine) -> EngineResult<()> {
     made.map(drop).map_err(|error| engine.refine(error))
 }
 
-/// All files of a volume as an archive, with their owners and modes.
+/// Streams a volume's files as a tar archive, with their owners and modes.
 pub(super) async fn read(
     engine: &DockerEngine,
     cluster: ClusterId,
@@ -212,12 +216,12 @@ pub(super) async fn read(
         .download_from_container(&carrier.id, Some(options));
     let refining = engine.anew();
     let files = files.map(move |piece| piece.map_err(|error| refining.refine(error)));
-    // The end is told when the volume is free again; whoever reads no further lets go of it, too.
+    // The stream ends only after the volume is released. Dropping the stream early releases it too.
     let closing = futures::stream::once(carrier.close()).filter_map(async |()| None);
     Ok(files.boxed().chain(closing).boxed())
 }
 
-/// Unpacks an archive, packed or not, into a volume. An error in the archive's stream ends it.
+/// Extracts a plain or compressed tar archive into a volume. An error in the stream aborts the upload.
 pub(super) async fn fill(
     engine: &DockerEngine,
     cluster: ClusterId,
@@ -240,13 +244,14 @@ pub(super) async fn is_empty(engine: &DockerEngine, name: &str) -> EngineResult<
     Ok(entries.next().is_none())
 }
 
-/// Where the files of a volume are.
+/// Returns the host directory that holds a volume's files.
 async fn folder(engine: &DockerEngine, name: &str) -> EngineResult<String> {
     let found = engine.client()?.inspect_volume(name).await;
     Ok(found.map_err(|error| engine.refine(error))?.mountpoint)
 }
 
-/// Two volumes that are folders of this host change their contents, at one moment where the file system can.
+/// Swaps the contents of two volumes that are host directories, atomically if the file system supports it.
+/// Swaps them back and fails if a container uses `one`.
 pub(super) async fn exchange(
     engine: &DockerEngine,
     cluster: ClusterId,
@@ -259,7 +264,7 @@ pub(super) async fn exchange(
         exchange_folders(Path::new(one), Path::new(other))
             .map_err(|error| EngineError::Refused(format!("{one} and {other} cannot change places: {error}")))
     };
-    // No task begins until it is clear that none had begun before, with the files that were there.
+    // Block container starts until it is certain that no container started with the old files.
     let _no_start = engine.starting.write().await;
     exchange()?;
     let why = match list(engine, cluster).await {
@@ -278,7 +283,7 @@ pub(super) async fn exchange(
 
 fn exchange_folders(one: &Path, other: &Path) -> std::io::Result<()> {
     match renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE) {
-        // Some file systems can only move.
+        // The file system has no atomic exchange, so fall back to three renames.
         Err(Errno::INVAL | Errno::NOSYS) => {
             let aside = one.with_extension("aside");
             std::fs::rename(one, &aside)?;

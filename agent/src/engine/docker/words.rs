@@ -1,6 +1,7 @@
-//! The Engine's words as a person needs them, without the names of its inner parts. What is not known here stays as it is.
+//! Rewrites the Engine's error messages for operators, mainly by removing the prefixes of containerd and
+//! runc. Unrecognised messages pass through unchanged.
 
-/// Inner parts that pass on what another said.
+/// Prefixes that the runtime layers add when they wrap an error.
 const PASSED_ON_BY: [&str; 10] = [
     "failed to create task for container: ",
     "failed to create shim task: ",
@@ -13,12 +14,14 @@ const PASSED_ON_BY: [&str; 10] = [
     "unable to start container process: ",
     "error during container init: ",
 ];
-/// What `runc` ends every error with.
+/// The suffix of every `runc` error.
 const CLASS_UNKNOWN: &str = ": unknown";
 
 /// How iptables reports a missing chain, depending on its version.
 const MISSING_CHAIN: [&str; 2] = ["does not exist", "No chain/target/match"];
 
+/// Strips the runtime prefixes from an error message, or adds the remedy if the Engine's iptables rules were
+/// flushed.
 pub(super) fn plain(words: &str) -> String {
     let is_missing_chain = MISSING_CHAIN.iter().any(|error| words.contains(error));
     if is_missing_chain && words.contains("iptables") && words.contains("DOCKER") {

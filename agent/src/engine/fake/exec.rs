@@ -1,7 +1,10 @@
-//! Commands in the fake Engine's containers: three that are enough to see bytes, ends and losses pass.
+//! Exec support of the fake Engine, with enough commands to test I/O, exit codes and disconnects:
 //!
-//! `cat` says what it reads; `exit N` says a word on each stream and ends with N; all others are silent until hung up. A
-//! shell runs the same.
+//! - `cat` echoes its input.
+//! - `exit N` prints one line each to stdout and stderr, and exits with code N.
+//! - Any other command prints no output and runs until it is hung up.
+//!
+//! `sh -c SCRIPT` runs the script as one of these commands.
 
 use std::pin::Pin;
 
@@ -14,9 +17,9 @@ use super::{FakeCore, Op, missing};
 use crate::engine::exec::{Execution, Output};
 use crate::engine::{ContainerState, EngineError, EngineResult};
 
-/// Bytes between a command and whoever talks to it.
+/// Buffer size of the pipe between a command and its client.
 const PIPE_BYTES: usize = 8 * 1024;
-/// What a shell says of a command that its terminal's end has ended.
+/// The exit code that a shell reports after SIGHUP (128 + 1).
 const HUNG_UP: i64 = 129;
 
 impl FakeCore {

@@ -1,4 +1,5 @@
-//! Lends the fake Engine to whoever wants the trait: behind a lock, with its events sent on.
+//! Implements the `Engine` trait for the fake: puts `FakeCore` behind a mutex and forwards its events to
+//! subscribers.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -18,10 +19,10 @@ use crate::engine::{
     Resolved, Usage, VolumePlan, VolumeSeen,
 };
 
-/// Bytes of a volume's files that are read at once.
+/// Chunk size for reading a volume, in bytes.
 const PIECE: usize = 1_000;
 
-/// The core behind the trait.
+/// A shared `FakeCore` that implements `Engine`.
 #[derive(Clone, Default)]
 pub struct FakeEngine {
     core: Arc<Mutex<FakeCore>>,
@@ -29,7 +30,7 @@ pub struct FakeEngine {
 }
 
 impl FakeEngine {
-    /// Lends a core to the trait.
+    /// Wraps `core`.
     #[must_use]
     pub fn new(core: FakeCore) -> Self {
         Self {
@@ -38,7 +39,7 @@ impl FakeEngine {
         }
     }
 
-    /// Looks at or changes the core; events it made are sent on.
+    /// Runs `act` on the locked core, then forwards the resulting events to subscribers.
     pub fn with<T>(&self, act: impl FnOnce(&mut FakeCore) -> T) -> T {
         let mut core = self.lock();
         let out = act(&mut core);
@@ -144,7 +145,7 @@ impl Engine for FakeEngine {
         self.with(|core| core.pull(reference))
     }
 
-    /// An archive is the image's name here, and nothing else.
+    /// In the fake, an archive contains only the image's name.
     async fn load_images(
         &self,
         mut archive: BoxStream<'static, std::io::Result<bytes::Bytes>>,

@@ -1,4 +1,4 @@
-//! Volumes of the fake Engine: their files are whatever archive they were filled with.
+//! Volumes of the fake Engine. A volume's content is the unparsed archive that was last written to it.
 
 use std::collections::BTreeMap;
 
@@ -7,25 +7,24 @@ use shoal_proto::time::Timestamp;
 use super::{FakeCore, Op};
 use crate::engine::{ContainerState, EngineError, EngineResult, Maker, VolumePlan, VolumeSeen, VolumeUser};
 
-/// One volume.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FakeVolume {
     plan: VolumePlan,
     files: Vec<u8>,
 }
 
-/// All of them, by name.
+/// Volumes by name.
 pub(super) type FakeVolumes = BTreeMap<String, FakeVolume>;
 
 impl FakeCore {
-    /// Puts files into a volume, which is made where it is not there.
+    /// Replaces a volume's content, and creates the volume if it does not exist.
     pub fn put_files(&mut self, volume: &str, files: &[u8]) {
         let there = self.volumes.entry(volume.to_owned()).or_default();
         volume.clone_into(&mut there.plan.name);
         there.files = files.to_vec();
     }
 
-    /// The files of a volume; none where it is not there.
+    /// Returns a volume's content, or `None` if the volume does not exist.
     #[must_use]
     pub fn files(&self, volume: &str) -> Option<&[u8]> {
         self.volumes.get(volume).map(|found| found.files.as_slice())

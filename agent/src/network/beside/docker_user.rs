@@ -1,9 +1,9 @@
-//! Finds the operator's rules in `DOCKER-USER` that drop traffic between tasks. Pure.
+//! Finds the operator's rules in `DOCKER-USER` that drop traffic between tasks. Does no I/O.
 //!
-//! `DOCKER-USER` sees every forwarded packet, so a rule that is meant for a published port can also match the overlay.
-//! This module runs sample task-to-task connections through the chain: one for each network, direction and port that a
-//! rule mentions. It reports a rule only if it understands all of the rule's matches and no earlier rule may accept the
-//! packet.
+//! `DOCKER-USER` sees every forwarded packet, so a rule that is meant for a published port can also match the
+//! overlay. This module runs sample task-to-task connections through the chain: one for each network,
+//! direction and port that a rule mentions. It reports a rule only if it understands all of the rule's
+//! matches and no earlier rule may accept the packet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use crate::network::side::{Block, Family};
 const JUMP_DEPTH_MAX: usize = 8;
 /// Maximum number of destination ports that are sampled.
 const SAMPLED_PORTS_MAX: usize = 32;
-/// Stands for the ports that no rule mentions.
+/// A sample port that represents all ports which no rule mentions.
 const OTHER_PORT: u16 = 49_151;
 
 /// A sample packet between two tasks of one network.
@@ -208,7 +208,7 @@ impl<'a> SavedRule<'a> {
         rule
     }
 
-    /// Returns `None` if the result depends on a match that is not understood.
+    /// Returns whether the rule matches the packet, or `None` if that depends on an unsupported match.
     fn applies_to(&self, packet: &SamplePacket<'_>) -> Option<bool> {
         let mut result = Some(true);
         for (condition, negated) in &self.matches {
@@ -222,7 +222,7 @@ impl<'a> SavedRule<'a> {
     }
 }
 
-/// Consumes the rest of a quoted value whose first word is `first`.
+/// Consumes the rest of a quoted value that starts with the token `first`.
 fn skip_quoted<'a>(first: &str, words: &mut impl Iterator<Item = &'a str>) {
     let closes = |word: &str| word.ends_with('"') && !word.ends_with("\\\"");
     if first.strip_prefix('"').is_some_and(|rest| !closes(rest)) {

@@ -1,5 +1,6 @@
-//! Runs the programs by which a host's firewalls are read and changed: `nft`, and `iptables` in both of its kinds, which in
-//! IPv6 is called `ip6tables`. It touches no table of the older kind where none is: asking for one would make it.
+//! Runs the firewall tools: `nft`, `firewall-cmd`, and `iptables` and `ip6tables` with either backend.
+//!
+//! Listing a legacy iptables table creates it, so callers must check `has_legacy_table` first.
 
 use std::io;
 use std::process::Stdio;
@@ -12,59 +13,55 @@ use tokio::process::Command;
 use super::native::Name;
 use crate::network::side::Family;
 
-/// Longest wait for one run.
+/// Timeout for one command.
 const LIMIT_MS: u64 = 30_000;
-/// How long `iptables` may wait for others that change its tables, seconds.
+/// Seconds that `iptables` may wait for the xtables lock.
 const LOCK_S: &str = "5";
 
-/// A firewall cannot be looked at or changed.
+/// An error from running a firewall tool.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DoorError {
-    /// Not there.
+    /// The program could not be run.
     #[error("cannot run {program}: {source}")]
     Missing {
-        /// Which.
         program: String,
-        /// Why.
         source: io::Error,
     },
-    /// It said no.
+    /// The program exited with an error.
     #[error("{program} failed: {words}")]
     Refused {
-        /// Which.
         program: String,
-        /// Its own words.
+        /// The first line of its stderr.
         words: String,
     },
-    /// It hangs.
+    /// The program timed out.
     #[error("{program} took longer than {LIMIT_MS} ms")]
     Slow {
-        /// Which.
         program: String,
     },
-    /// It speaks of something else.
+    /// The output of `nft -j` is not valid JSON.
     #[error("what nft says is no JSON: {0}")]
     Listing(#[from] serde_json::Error),
 }
 
-/// A kind of `iptables`, each with tables of its own in the kernel.
+/// An iptables backend. Each backend has its own tables in the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Over nftables.
+    /// `iptables-nft`, which stores its rules in nftables.
     New,
-    /// The kernel's own, before that.
+    /// `iptables-legacy`, which uses the kernel's x_tables.
     Old,
 }
 
 impl Kind {
     pub(super) const ALL: [Self; 2] = [Self::New, Self::Old];
 
-    /// As people call it.
+    /// Returns the name for messages, such as `iptables (nft)`.
     pub(super) fn told(self, family: Family) -> String {
         format!("{} ({})", plain(family), self.word())
     }
 
-    /// The program's name where a host has both kinds.
+    /// Returns the backend-specific program name, such as `iptables-nft`.
     fn program(self, family: Family) -> String {
         format!("{}-{}", plain(family), self.word())
     }
@@ -77,7 +74,7 @@ impl Kind {
     }
 }
 
-/// The program's name where a host has one kind.
+/// Returns the program name without a backend suffix.
 fn plain(family: Family) -> &'static str {
     match family {
         Family::V4 => "iptables",
@@ -85,9 +82,9 @@ fn plain(family: Family) -> &'static str {
     }
 }
 
-/// Whether a legacy iptables table exists.
+/// Returns whether a legacy iptables table exists, without creating it.
 pub(super) fn has_legacy_table(family: Family, table: &str) -> bool {
-    // Names of such tables that exist, in this thread's network namespace.
+    // These files list the legacy tables of the calling thread's network namespace.
     let tables = match family {
         Family::V4 => "/proc/thread-self/net/ip_tables_names",
         Family::V6 => "/proc/thread-self/net/ip6_tables_names",
@@ -96,7 +93,8 @@ pub(super) fn has_legacy_table(family: Family, table: &str) -> bool {
     names.lines().any(|name| name == table)
 }
 
-/// The program of a kind: by its own name, else the plain one where that is of this kind. None where there is none.
+/// Finds the program for a backend: the backend-specific one, or else plain `iptables` if it uses that
+/// backend. Returns `None` if neither is installed.
 pub(super) async fn iptables(kind: Kind, family: Family) -> Option<String> {
     let own = kind.program(family);
     if run(&own, &["--version"], "").await.is_ok() {
@@ -117,19 +115,19 @@ pub(super) async fn saved(program: &str, table: &str) -> Result<String, DoorErro
     run(&format!("{program}-save"), &["-t", table], "").await
 }
 
-/// Changes it, whole or not at all.
+/// Applies a script atomically with `iptables-restore --noflush`.
 pub(super) async fn restore(program: &str, script: &str) -> Result<(), DoorError> {
     let program = format!("{program}-restore");
     let arguments = ["--noflush", "--wait", LOCK_S];
     run(&program, &arguments, script).await.map(drop)
 }
 
-/// All chains of nftables.
+/// Returns the JSON listing of all nftables chains.
 pub(super) async fn chains() -> Result<Value, DoorError> {
     listing(&["-j", "list", "chains"]).await
 }
 
-/// One table of nftables with its rules.
+/// Returns the JSON listing of one nftables table with its rules.
 pub(super) async fn table((family, name): &Name) -> Result<Value, DoorError> {
     listing(&["-j", "list", "table", family, name]).await
 }
@@ -154,7 +152,7 @@ async fn listing(arguments: &[&str]) -> Result<Value, DoorError> {
     Ok(serde_json::from_str(&text)?)
 }
 
-/// Changes rules of nftables, all or none.
+/// Runs `nft` commands as one transaction.
 pub(super) async fn nft(lines: &[String]) -> Result<(), DoorError> {
     run("nft", &["-f", "-"], &lines.join("\n")).await.map(drop)
 }
@@ -174,7 +172,7 @@ async fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, D
         .map_err(missing)?;
     let mut stdin = child.stdin.take().expect("it is piped");
     let talk = async {
-        // A program that ends early says why on its other end.
+        // Ignore write errors: a program that exits early reports the cause on stderr.
         let _written = stdin.write_all(input.as_bytes()).await;
         drop(stdin);
         child.wait_with_output().await

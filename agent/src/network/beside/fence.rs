@@ -1,7 +1,11 @@
-//! Keeps bridges of ours from passing packets between their ports past the node, from the moment a port is there: the
-//! agent isolates each port, but one that comes while no agent runs has to wait for the next. Pure.
+//! Computes the nftables `bridge` table that stops Shoal's bridges from forwarding directly between their
+//! ports. Does no I/O.
 //!
-//! Only right where bridges do not show packets to the ruleset: where they do, the node itself sends packets so.
+//! The agent isolates each bridge port, but a port that is added while the agent is down stays open until the
+//! agent returns. This table covers that gap.
+//!
+//! The table is only correct while `bridge-nf-call-iptables` is off. With it on, the node itself sends
+//! packets from port to port.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +18,8 @@ use crate::network::side::{Block, Family};
 
 const FAMILY: &str = "bridge";
 
-/// Text for `nft -f` that makes the fence around these blocks, given `nft -j list chains`; none: there shall be none.
+/// Returns the `nft -f` commands that install the isolation rules for `blocks`, or that remove them for
+/// `None`. `listed` is the output of `nft -j list chains`. The result is empty if the table is up to date.
 pub(super) fn steps(listed: &Value, blocks: Option<&BTreeSet<Block>>) -> Vec<String> {
     let mut found =
         objects(listed, "chain").filter(|chain| chain["family"] == FAMILY && chain["table"] == TABLE);
@@ -27,7 +32,7 @@ pub(super) fn steps(listed: &Value, blocks: Option<&BTreeSet<Block>>) -> Vec<Str
         return Vec::new();
     }
     let table = format!("table {FAMILY} {TABLE}");
-    // A table can be removed only if it is there, which adding it makes sure of.
+    // Deleting a missing table fails, so add it first.
     let mut lines = vec![format!("add {table}"), format!("delete {table}")];
     if let Some((name, rules)) = &wanted {
         lines.push(format!("add {table}"));
@@ -39,7 +44,8 @@ pub(super) fn steps(listed: &Value, blocks: Option<&BTreeSet<Block>>) -> Vec<Str
     lines
 }
 
-/// The name of its chain, from which it is told what it holds, and its rules.
+/// Returns the chain's name and rules. The name contains a hash of the rules, so the chain listing shows
+/// whether they are current.
 fn fence(blocks: &BTreeSet<Block>) -> (String, Vec<String>) {
     let mut rules = Vec::new();
     for family in Family::ALL {
@@ -49,7 +55,7 @@ fn fence(blocks: &BTreeSet<Block>) -> (String, Vec<String>) {
             continue;
         }
         let (ip, blocks) = (family.word(), blocks.join(", "));
-        // In IPv6 neighbours ask for each other by packets of the same addresses.
+        // Also drop address resolution between ports: ARP in IPv4, neighbour solicitations in IPv6.
         let ask = match family {
             Family::V4 => format!("ether type arp arp saddr ip {{ {blocks} }}"),
             Family::V6 => format!("ether type ip6 ip6 saddr {{ {blocks} }} icmpv6 type nd-neighbor-solicit"),

@@ -53,7 +53,7 @@ pub struct Firewalld {
     last_reload: Mutex<Option<Instant>>,
 }
 
-/// Whether the text listing of a table shows that a running process owns it.
+/// Returns whether the text listing of a table shows that a running process owns it.
 pub(super) fn is_owned(listing: &str) -> bool {
     let flags = listing
         .lines()
@@ -78,7 +78,8 @@ impl Firewalld {
                  {CONFIG_DIR}/firewalld.conf and restart firewalld"
             )),
         }
-        // An IPv6 client of a published port arrives on the tunnel, but the route to that client leads elsewhere.
+        // An IPv6 client of a published port arrives on the tunnel, but the route to that client leads
+        // elsewhere, so strict reverse-path filtering drops it.
         if openings.concern(Family::V6) && listing.contains("fib saddr . mark . iif") {
             state.limits.push(format!(
                 "firewalld drops IPv6 clients that reach this node's tasks through another node; set \
@@ -88,7 +89,8 @@ impl Firewalld {
         state
     }
 
-    /// Returns whether firewalld has loaded the configuration.
+    /// Writes the configuration and reloads firewalld if needed. Returns whether firewalld has loaded the
+    /// configuration.
     async fn install(&self, openings: &Openings, listing: &str) -> Result<bool, FirewalldError> {
         let changed = write_files(Path::new(CONFIG_DIR), openings.tunnel_port)?;
         let is_loaded = |listing: &str| listing.contains("shoal-forward");

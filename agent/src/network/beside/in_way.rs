@@ -1,6 +1,8 @@
-//! Rules of others that drop what nodes send each other, where none of ours could come first: before a packet is known
-//! to be for this host, and on its way out. Pure, from what `nft -j` lists; the newer `iptables` keeps its rules there,
-//! too. No rule is blamed that is not understood.
+//! Finds foreign nftables rules that drop traffic between nodes at hooks where Shoal inserts no accept rules,
+//! such as prerouting, output and postrouting. Does no I/O.
+//!
+//! The module runs sample packets through the rules that `nft -j` lists, which include those of
+//! `iptables-nft`. It reports a rule only if it understands all of the rule's matches.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -10,16 +12,16 @@ use serde_json::Value;
 use super::native::{Base, objects};
 use crate::network::side::Block;
 
-/// Chains that lead to each other are followed so far.
+/// Maximum depth of jumps that are followed.
 const DEPTH_MAX: usize = 16;
 
-/// A datagram from node to node.
+/// A sample UDP packet between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Packet {
     pub(super) from: Ipv4Addr,
     pub(super) to: Ipv4Addr,
     pub(super) port: u16,
-    /// What it is to connection tracking, if that can be told.
+    /// The packet's conntrack state, if it is predictable.
     pub(super) state: Option<&'static str>,
 }
 
@@ -27,18 +29,18 @@ pub(super) struct Packet {
 #[derive(Debug, Default)]
 pub(super) struct Rules<'a>(BTreeMap<&'a str, Vec<&'a Value>>);
 
-/// What becomes of a packet in a chain.
+/// The result of running a packet through a chain.
 #[derive(Debug, Clone, Copy)]
 enum Fate<'a> {
-    /// This rule drops it.
+    /// This rule drops the packet.
     Ends(&'a Value),
-    /// It is where it was before.
+    /// The packet continues in the calling chain.
     GoesOn,
-    /// It passes the whole table, or that is not known.
+    /// The packet is accepted, or possibly accepted.
     Open,
 }
 
-/// What a rule does with the packets that it is about.
+/// A rule's action on matching packets.
 #[derive(Debug, Clone, Copy)]
 enum Verdict<'a> {
     Drop,
@@ -49,7 +51,7 @@ enum Verdict<'a> {
 }
 
 impl<'a> Rules<'a> {
-    /// From `nft -j list table`.
+    /// Parses the output of `nft -j list table`.
     pub(super) fn read(listed: &'a Value) -> Self {
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         for rule in objects(listed, "rule") {
@@ -59,7 +61,8 @@ impl<'a> Rules<'a> {
         Self(rules)
     }
 
-    /// The rule that surely drops a packet which enters at this chain, as `nft` wants it named.
+    /// Finds a rule that is certain to drop a packet which enters at `base`. Returns it as `FAMILY TABLE
+    /// CHAIN handle N`.
     pub(super) fn blamed(&self, base: &Base, packet: &Packet) -> Option<String> {
         let Fate::Ends(rule) = self.fate(&base.chain, packet, 0) else {
             return None;
@@ -75,7 +78,7 @@ impl<'a> Rules<'a> {
         }
         for rule in self.0.get(chain).into_iter().flatten().copied() {
             let fate = match judge(rule, packet) {
-                // One that may drop it is not blamed, and one that does nothing else is passed.
+                // Skip a rule that does not match, has no verdict, or only possibly drops the packet.
                 (Some(false), _) | (_, None) | (None, Some(Verdict::Drop)) => Fate::GoesOn,
                 (None, _) | (_, Some(Verdict::Accept)) => Fate::Open,
                 (_, Some(Verdict::Drop)) => Fate::Ends(rule),
@@ -91,7 +94,7 @@ impl<'a> Rules<'a> {
     }
 }
 
-/// What an operator is told of a rule that is in the way.
+/// Returns the message for a blocking rule, with the command that deletes it.
 pub(super) fn told(rule: &str, packet: &Packet) -> String {
     let Packet { from, to, port, .. } = packet;
     format!(
@@ -99,7 +102,7 @@ pub(super) fn told(rule: &str, packet: &Packet) -> String {
     )
 }
 
-/// Whether a rule is about the packet, none where that cannot be told, and what it does then.
+/// Returns whether a rule matches the packet (`None` if unknown), and the rule's verdict.
 fn judge<'a>(rule: &'a Value, packet: &Packet) -> (Option<bool>, Option<Verdict<'a>>) {
     let (mut is_about, mut verdict) = (Some(true), None);
     let parts = rule["expr"].as_array().into_iter().flatten();
@@ -115,7 +118,7 @@ fn judge<'a>(rule: &'a Value, packet: &Packet) -> (Option<bool>, Option<Verdict<
     (is_about, verdict)
 }
 
-/// The same of one part of a rule.
+/// Like `judge`, for one statement of a rule.
 fn part<'a>(kind: &str, body: &'a Value, packet: &Packet) -> (Option<bool>, Option<Verdict<'a>>) {
     let next = || body["target"].as_str().unwrap_or_default();
     let always = |verdict| (Some(true), Some(verdict));
@@ -127,16 +130,16 @@ fn part<'a>(kind: &str, body: &'a Value, packet: &Packet) -> (Option<bool>, Opti
         "jump" => always(Verdict::Jump(next())),
         "goto" => always(Verdict::Goto(next())),
         "counter" | "log" | "mangle" | "notrack" => (Some(true), None),
-        // What only `iptables` knows.
+        // `xt` statements are iptables extensions.
         "xt" if body["name"] == "REJECT" => always(Verdict::Drop),
         "xt" if body["type"] == "target" || body["name"] == "comment" => (Some(true), None),
-        // It may lead anywhere.
+        // A verdict map may have any result, so treat it as a possible accept.
         "vmap" => (None, Some(Verdict::Accept)),
         _ => (None, None),
     }
 }
 
-/// Whether a condition holds, none where that cannot be told.
+/// Returns whether a match expression holds for the packet, or `None` if the expression is not supported.
 fn holds(condition: &Value, packet: &Packet) -> Option<bool> {
     let (left, right) = (&condition["left"], &condition["right"]);
     let (header, field) = (&left["payload"]["protocol"], &left["payload"]["field"]);
@@ -158,19 +161,20 @@ fn holds(condition: &Value, packet: &Packet) -> Option<bool> {
     }
 }
 
-/// Whether that is so for one of the values at least.
+/// Returns whether `is_so` holds for a single value or for any element of a set, or `None` if that is
+/// unknown.
 fn any(values: &Value, is_so: &dyn Fn(&Value) -> Option<bool>) -> Option<bool> {
     match values.as_array().or_else(|| values["set"].as_array()) {
         Some(values) => values
             .iter()
             .try_fold(false, |found, one| Some(any(one, is_so)? || found)),
-        // What a set with a name holds is not looked at.
+        // The elements of named sets are not examined.
         None if values.as_str().is_some_and(|name| name.starts_with('@')) => None,
         None => is_so(values),
     }
 }
 
-/// Whether a value, a range or a prefix has this port, or this address as a number.
+/// Returns whether a value, range or prefix contains `number`, which is a port or an IPv4 address.
 fn has(value: &Value, number: u32) -> Option<bool> {
     if let Some([first, last]) = value["range"].as_array().map(Vec::as_slice) {
         return Some((read(first)?..=read(last)?).contains(&number));
@@ -218,7 +222,8 @@ mod tests {
         payload("udp", "dport", "==", right)
     }
 
-    /// Which rule of these in the chain `early` is blamed, and which of those in `more`, to which it may lead.
+    /// Returns the rule that is reported for a base chain with the rules `early` and a regular chain with the
+    /// rules `more`.
     fn blamed(early: &[Value], more: &[Value]) -> Option<String> {
         let chain = |name: &str, hook: Value| {
             json!({ "chain": { "family": "ip", "table": "raw", "name": name, "type": "filter",

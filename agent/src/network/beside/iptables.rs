@@ -1,5 +1,5 @@
-//! Computes the `iptables-restore --noflush` input that maintains Shoal's chains in the `filter` and `raw` tables, from
-//! the output of `iptables-save`. Pure.
+//! Computes the `iptables-restore --noflush` input that maintains Shoal's chains in the `filter` and `raw`
+//! tables, from the output of `iptables-save`. Does no I/O.
 //!
 //! ```text
 //! raw     PREROUTING    -> SHOAL-PREROUTING   before the Engine's per-container drop rules
@@ -8,8 +8,9 @@
 //!         FORWARD       -> SHOAL-FORWARD      right after DOCKER-USER, or first without an Engine
 //! ```
 //!
-//! `SHOAL-FORWARD` needs both jumps. The Engine moves its own rules to the top of `FORWARD` when it creates a network, so
-//! only the jump in `DOCKER-USER` always precedes them. An operator's `RETURN` rule skips that jump.
+//! `SHOAL-FORWARD` needs both jumps. The Engine moves its own rules to the top of `FORWARD` when it creates a
+//! network, so only the jump in `DOCKER-USER` always precedes them. An operator's `RETURN` rule skips that
+//! jump.
 
 use std::collections::BTreeMap;
 
@@ -17,28 +18,28 @@ use super::openings::{Hook, MARK, Openings, Rule, told};
 use crate::network::ours::DEVICE_PREFIX;
 use crate::network::side::Family;
 
-/// Where Docker leaves room for others, before its own rules.
+/// The chain that Docker provides for user rules, which runs before its own.
 pub(super) const DOCKER_USER: &str = "DOCKER-USER";
 
-/// A table as it was found.
+/// A table parsed from the output of `iptables-save`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Table {
-    /// Chains with their policy, `-` for chains that others jump to.
+    /// The policy of each chain, or `-` for a user-defined chain.
     policies: BTreeMap<String, String>,
-    /// Rules of each chain, without `-A CHAIN `.
+    /// The rules of each chain, without the `-A CHAIN ` prefix.
     rules: BTreeMap<String, Vec<String>>,
 }
 
-/// What is to be done, and what then is.
+/// The changes for one table, and a summary of the result.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Steps {
-    /// For `iptables-restore --noflush`; none when nothing is to be done.
+    /// Input for `iptables-restore --noflush`. `None` if the table is up to date.
     pub(super) script: Option<String>,
-    /// Our rules, for people.
+    /// Descriptions of Shoal's rules in the table, for the status output.
     pub(super) kept: Vec<String>,
 }
 
-/// The chain of a hook, ours, and that from which ours is entered.
+/// Returns the name of Shoal's chain for a hook.
 fn own(hook: Hook) -> &'static str {
     match hook {
         Hook::Prerouting => "SHOAL-PREROUTING",
@@ -60,7 +61,7 @@ fn jump(hook: Hook) -> String {
 }
 
 impl Table {
-    /// From what `iptables-save -t TABLE` prints.
+    /// Parses the output of `iptables-save -t TABLE`.
     pub(super) fn read(text: &str) -> Self {
         let mut table = Self::default();
         for line in text.lines() {
@@ -82,7 +83,8 @@ impl Table {
         self.rules.get(chain).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether anything could be dropped at a hook by others.
+    /// Returns whether the built-in chain of a hook could drop packets: it has foreign rules, or a policy
+    /// other than `ACCEPT`.
     fn restricts(&self, hook: Hook) -> bool {
         let ours = format!("-j {}", own(hook));
         let policy = self.policies.get(base(hook));
@@ -107,7 +109,7 @@ impl Table {
         rules.iter().position(|rule| rule.ends_with(&jump))
     }
 
-    /// Whether the Engine keeps its rules in this `filter` table.
+    /// Returns whether the Engine keeps its rules in this `filter` table.
     pub(super) fn has_engine(&self) -> bool {
         self.docker_user_jump().is_some()
     }
@@ -131,8 +133,8 @@ impl Table {
         }
     }
 
-    /// What leads to a table that lets the openings through; with none, to one without a trace of us. `kind` is what
-    /// people call it.
+    /// Plans the changes to the `filter` table that install `openings`, or that remove all of Shoal's rules
+    /// for `None`. `kind` names the iptables variant in messages.
     pub(super) fn steps(&self, openings: Option<&Openings>, (kind, family): (&str, Family)) -> Steps {
         let hooks =
             [Hook::Input, Hook::Forward].map(|hook| (hook, openings.filter(|_| self.restricts(hook))));
@@ -180,7 +182,7 @@ impl Table {
         let wanted = rules.iter().map(Rule::comment);
         let is = self.rules(own).iter().filter_map(|rule| comment(rule));
         if !self.policies.contains_key(own) || !wanted.eq(is) {
-            // Naming a chain that is there empties it.
+            // Declaring a chain creates it, or flushes it if it exists.
             lines.push(format!(":{own} - [0:0]"));
             lines.extend(rules.iter().map(|rule| {
                 let (matches, comment) = (&rule.matches, rule.comment());
@@ -200,7 +202,7 @@ impl Table {
         lines
     }
 
-    /// Ways into our chain, from wherever they are.
+    /// Returns the commands that delete every jump to Shoal's chain for `hook`.
     fn leave(&self, hook: Hook) -> Vec<String> {
         let ending = format!("-j {}", own(hook));
         let all = self.rules.iter();
@@ -219,7 +221,7 @@ impl Table {
     }
 }
 
-/// The comment of a rule, if it has one of more than a word.
+/// Returns a rule's comment if it is quoted. `iptables-save` does not quote a single word.
 fn comment(rule: &str) -> Option<String> {
     let (_, rest) = rule.split_once("--comment \"")?;
     let (comment, _) = rest.split_once('"')?;

@@ -10,7 +10,7 @@ fn openings() -> Openings {
     Openings::of(&view(3, 1))
 }
 
-/// As ufw leaves it, shortened.
+/// An abridged `filter` table of a host with ufw.
 const UFW: &str = ":INPUT DROP [1:2]\n:FORWARD DROP [0:0]\n:OUTPUT ACCEPT [0:0]\n:ufw-before-input - [0:0]\n\
     -A INPUT -j ufw-before-input\n-A FORWARD -j ufw-before-forward\n-A ufw-before-input -i lo -j ACCEPT\n";
 
@@ -41,7 +41,7 @@ fn our_rules_come_before_a_firewalls() {
     assert_eq!(kept[0], told);
 }
 
-/// The table after the script, as the program would save it.
+/// Simulates `iptables-restore` and returns the table as `iptables-save` would print it.
 fn carried_out(text: &str, lines: &[String]) -> String {
     let mut saved: Vec<String> = text.lines().map(str::to_owned).collect();
     for line in lines {
@@ -64,12 +64,12 @@ fn carried_out(text: &str, lines: &[String]) -> String {
 fn what_is_there_is_left_and_what_was_changed_is_mended() {
     let kept = carried_out(UFW, &script(UFW));
     assert_eq!(script(&kept), Vec::<String>::new());
-    // Somebody put a rule before ours.
+    // A foreign rule is inserted before Shoal's jump.
     let pushed = kept.replacen("-A INPUT", "-A INPUT -j DROP\n-A INPUT", 1);
     let lines = script(&pushed);
     assert!(lines.contains(&"-D INPUT -m comment --comment shoal -j SHOAL-INPUT".to_owned()));
     assert!(lines.contains(&"-I INPUT 1 -m comment --comment shoal -j SHOAL-INPUT".to_owned()));
-    // A node came.
+    // A node joins.
     let steps = Table::read(&kept).steps(Some(&Openings::of(&view(4, 1))), IPTABLES);
     assert!(steps.script.expect("a change").contains("10.99.0.14/32"));
 }
@@ -81,7 +81,7 @@ fn docker_leaves_a_place_for_us() {
     let lines = script(docker);
     assert!(lines.contains(&"-I DOCKER-USER 1 -m comment --comment shoal -j SHOAL-FORWARD".to_owned()));
     assert!(!lines.iter().any(|line| line.contains("SHOAL-INPUT")));
-    // It came later than we.
+    // Docker starts after Shoal has installed its jump.
     let before = format!("{docker}-A FORWARD -m comment --comment shoal -j SHOAL-FORWARD\n");
     let gone = "-D FORWARD -m comment --comment shoal -j SHOAL-FORWARD".to_owned();
     assert!(script(&before).contains(&gone));
@@ -148,7 +148,7 @@ fn in_ipv6_neighbours_are_found_and_the_same_is_passed_on_where_networks_have_it
     );
     let told = "ip6tables INPUT → SHOAL-INPUT: containers and the node find each other";
     assert_eq!(steps.kept[0], told);
-    // Without such a network nothing of ours stays.
+    // Shoal's IPv6 rules are removed when no dual-stack network remains.
     let lines: Vec<String> = script.lines().map(str::to_owned).collect();
     let kept = Table::read(&carried_out(UFW, &lines));
     assert!(kept.steps(Some(&openings), IP6TABLES).script.is_none());

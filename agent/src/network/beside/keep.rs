@@ -1,5 +1,5 @@
-//! Keeps our rules in the host's firewalls: looks every few seconds, mends, tells. Firewalls are reloaded by people and
-//! programs that know nothing of us, and do not say so.
+//! The background task that keeps Shoal's rules in the host firewalls and publishes their status. It polls,
+//! because operators and other programs reload firewalls without notice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,35 +12,36 @@ use crate::network::kernel::Kernel;
 use crate::network::probe::Probes;
 use crate::network::view::View;
 
-/// Between two looks.
+/// Interval between two checks of the firewalls.
 const LOOK_MS: u64 = 5_000;
 
-/// How far it is.
+/// The status of the host firewall integration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
-    /// Where rules of ours are kept, and what they let through.
+    /// One description for each chain or zone that holds Shoal's rules, with the traffic that they allow.
     pub kept: Vec<String>,
-    /// What is in the way and cannot be mended from here.
+    /// Blocking rules and errors that the agent cannot fix.
     pub problems: Vec<String>,
     /// Firewall settings that break only some traffic, each with its remedy.
     pub limits: Vec<String>,
-    /// Nothing of ours is left.
+    /// Whether a requested cleanup has removed all of Shoal's rules.
     pub cleared: bool,
 }
 
-/// What the host's firewalls are to let through.
+/// The desired state of the host firewalls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 enum Wish {
-    /// Nothing is known yet: all stays as it is.
+    /// No network view has arrived yet, so existing rules stay unchanged.
     #[default]
     Unknown,
-    /// This.
+    /// Install and maintain these rules.
     Keep(Openings),
-    /// Nothing of ours.
+    /// Remove all of Shoal's rules.
     Clear,
 }
 
-/// Sees to the host's firewalls until it is dropped. Rules stay when it ends: the cluster's containers go on.
+/// Maintains Shoal's rules in the host firewalls until it is dropped. The rules then stay in place, because
+/// the containers keep running.
 #[derive(Debug)]
 pub struct Beside {
     wishes: watch::Sender<Wish>,
@@ -49,8 +50,8 @@ pub struct Beside {
 }
 
 impl Beside {
-    /// Begins with nothing known. Where the probes find trouble it looks for rules that make it. Needs a tokio
-    /// runtime.
+    /// Spawns the background task on the current tokio runtime. The task changes no rules until `show` or
+    /// `clear` is called. While probes to other nodes fail, it also searches for rules that block them.
     #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>, probes: Probes) -> Self {
         let (wishes, wished) = watch::channel(Wish::default());
@@ -59,12 +60,12 @@ impl Beside {
         Self { wishes, state, job }
     }
 
-    /// From now on lets through what a node with this view needs.
+    /// Sets the desired rules to those that a node with this view needs.
     pub fn show(&self, view: &Arc<View>) {
         self.wish(Wish::Keep(Openings::of(view)));
     }
 
-    /// From now on keeps nothing, and takes away what is there.
+    /// Requests the removal of all of Shoal's rules.
     pub fn clear(&self) {
         self.wish(Wish::Clear);
     }
@@ -77,7 +78,7 @@ impl Beside {
         });
     }
 
-    /// How far it is, and the changes of that.
+    /// Subscribes to the status.
     #[must_use]
     pub fn state(&self) -> watch::Receiver<State> {
         self.state.clone()
@@ -105,7 +106,7 @@ async fn keep(
         if let Some(openings) = openings {
             let mut state = kernel.beside(openings).await;
             let troubled = probes.troubled();
-            // Long lists of rules are read only where there is a reason.
+            // Listing whole tables can be slow, so do it only while probes fail.
             if let Some(openings) = openings.filter(|_| !troubled.is_empty()) {
                 state
                     .problems
@@ -120,7 +121,7 @@ async fn keep(
     }
 }
 
-/// Each trouble once.
+/// Publishes the status, and logs the problems and rules that are new since the previous check.
 fn tell(told: &watch::Sender<State>, state: State) {
     told.send_if_modified(|is| {
         for problem in state.problems.iter().filter(|new| !is.problems.contains(new)) {

@@ -1,4 +1,4 @@
-//! One look at all firewalls of the host, and what mends them. It keeps nothing and waits for nothing.
+//! One stateless pass over all host firewalls, which reads their rules and repairs any drift.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -16,7 +16,8 @@ use super::{docker_user, fence};
 use crate::network::model::Bridging;
 use crate::network::side::Family;
 
-/// Looks at all firewalls and mends them once.
+/// Installs `openings` in every host firewall that could drop cluster traffic, or removes Shoal's rules for
+/// `None`. Returns the resulting status.
 pub async fn mend(openings: Option<&Openings>, bridging: Bridging, firewalld: &Firewalld) -> State {
     let mut state = State::default();
     let mut bases = match door::chains().await {
@@ -43,7 +44,8 @@ pub async fn mend(openings: Option<&Openings>, bridging: Bridging, firewalld: &F
         }
         match door::iptables(kind, family).await {
             Some(program) => state.take(by_iptables(&program, (kind, family), openings).await),
-            // Nobody else reads them either.
+            // The host has no iptables program that would read these chains, so it is safe to edit them with
+            // `nft`.
             None => native.extend(bases.iter().filter(theirs)),
         }
     }
@@ -60,10 +62,10 @@ pub async fn mend(openings: Option<&Openings>, bridging: Bridging, firewalld: &F
     state
 }
 
-/// Names rules that drop what this host and these send each other, where none of ours could come first. Nothing is
-/// changed.
+/// Returns a message for each rule that drops traffic between this host and `hosts` at a hook where Shoal
+/// inserts no accept rules. Changes no rules.
 pub async fn in_the_way(openings: &Openings, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String> {
-    // Whoever mends tells that they cannot be listed.
+    // `mend` already reports a failure to list the chains.
     let listed = door::chains().await.unwrap_or_default();
     let mut found = BTreeMap::new();
     let passes = |base: &Base| base.our_hook().is_none() && base.family() != Some(Family::V6);
@@ -77,12 +79,13 @@ pub async fn in_the_way(openings: &Openings, hosts: &BTreeSet<Ipv4Addr>) -> Vec<
             }
         }
     }
-    // Of what each drops one thing is told.
+    // Report each rule once, with the first packet that it drops.
     let found = found.iter();
     found.map(|(rule, packet)| in_way::told(rule, packet)).collect()
 }
 
-/// Sees to the fence around our bridges. A kernel without it does without: it counts only while no agent runs.
+/// Updates the bridge isolation table. A kernel without support for it is tolerated, because the table
+/// matters only while the agent is down.
 async fn keep_apart(listed: &Value, openings: Option<&Openings>, bridging: Bridging) {
     let wanted = openings.filter(|_| bridging == Bridging::Plain);
     let subnets = wanted.map(|openings| openings.networks.keys().copied().collect());
@@ -95,7 +98,7 @@ async fn keep_apart(listed: &Value, openings: Option<&Openings>, bridging: Bridg
     }
 }
 
-/// What came of one firewall.
+/// The result of repairing one firewall.
 type Came = Result<State, DoorError>;
 
 impl State {

@@ -1,6 +1,19 @@
-//! Host firewall integration. Inserts tagged accept rules for cluster traffic into the iptables and nftables chains that
-//! would drop it, restores them after a reload, and removes them on leave. Where firewalld owns its table, it gets a zone
-//! and two policies instead. The operator's rules in `DOCKER-USER` run before Shoal's.
+//! Host firewall integration.
+//!
+//! In netfilter a drop in any table is final, so an accept rule in Shoal's own table cannot override the
+//! host's firewall. The agent therefore inserts tagged accept rules for cluster traffic into the foreign
+//! chains that could drop it. It checks them every five seconds, restores them after a firewall reload, and
+//! removes them when the node leaves.
+//!
+//! | host firewall | integration |
+//! | --- | --- |
+//! | iptables, either backend | `SHOAL-*` chains, with jumps from the built-in chains and `DOCKER-USER` |
+//! | native nftables | accept rules at the top of each base chain that can drop packets |
+//! | firewalld that owns its table | a permanent zone and two policies |
+//!
+//! Each rule's comment holds the tag `shoal` and a hash of its matches, so the agent recognises its rules
+//! without stored state. The operator's rules in `DOCKER-USER` run before Shoal's. A foreign rule that blocks
+//! cluster traffic is reported in the node's status and never deleted.
 
 mod docker_user;
 mod door;

@@ -1,5 +1,6 @@
-//! Chains that a firewall made with `nft` itself: which of them could drop what is ours, from `nft -j list`, and the text
-//! for `nft -f` that puts our rules first in them. Pure.
+//! Support for native nftables firewalls. Finds the foreign base chains that could drop cluster traffic in
+//! the output of `nft -j list`, and computes the `nft -f` commands that put Shoal's rules first in them. Does
+//! no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,23 +16,21 @@ const LEFT_ALONE: [&str; 2] = ["kube-proxy", "firewalld_policy_drop"];
 /// The table of an Engine that uses the nftables backend. It drops tunnel traffic of internal networks.
 const ENGINE_TABLE: &str = "docker-bridges";
 
-/// A table: its family and name.
+/// The family and name of a table.
 pub(super) type Name = (String, String);
 
-/// A base chain at which packets of the host pass.
+/// A foreign base chain of type `filter`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Base {
-    /// Its table.
     pub(super) table: Name,
-    /// Its own name.
     pub(super) chain: String,
-    /// As `nft` names it.
+    /// The hook's name in `nft` syntax, such as `input`.
     pub(super) hook: String,
-    /// Whether it drops what no rule decides.
+    /// Whether the chain's policy is `drop`.
     pub(super) drops: bool,
 }
 
-/// Base chains of others, from `nft -j list chains`.
+/// Extracts the foreign base chains from the output of `nft -j list chains`.
 pub(super) fn bases(listed: &Value) -> Vec<Base> {
     let chains = objects(listed, "chain");
     let bases = chains.filter_map(|chain| {
@@ -51,7 +50,7 @@ pub(super) fn bases(listed: &Value) -> Vec<Base> {
 }
 
 impl Base {
-    /// Where our rules count; none for hooks at which we make none.
+    /// Returns the chain's hook if Shoal inserts rules there.
     pub(super) fn our_hook(&self) -> Option<Hook> {
         match self.hook.as_str() {
             "prerouting" if self.table.1 == ENGINE_TABLE => Some(Hook::Prerouting),
@@ -61,32 +60,33 @@ impl Base {
         }
     }
 
-    /// Whose packets it sees; none: both families'.
+    /// Returns the chain's IP family, or `None` for an `inet` table, which sees both.
     pub(super) fn family(&self) -> Option<Family> {
         Family::ALL
             .into_iter()
             .find(|family| family.word() == self.table.0)
     }
 
-    /// Whether `iptables`, or in IPv6 `ip6tables`, made it.
+    /// Returns whether this is a built-in `filter` chain of `iptables-nft` for `family`.
     pub(super) fn is_of_iptables(&self, family: Family) -> bool {
         let filter = self.family() == Some(family) && self.table.1 == "filter";
         filter && ["INPUT", "FORWARD", "OUTPUT"].contains(&self.chain.as_str())
     }
 
-    /// What of ours passes it.
+    /// Returns `openings` if the cluster has traffic in this chain's IP family.
     pub(super) fn concerned<'o>(&self, openings: Option<&'o Openings>) -> Option<&'o Openings> {
         openings.filter(|openings| self.family().is_none_or(|family| openings.concern(family)))
     }
 
-    /// As people name it.
+    /// Returns `FAMILY TABLE CHAIN`, as used in `nft` commands and in messages.
     pub(super) fn told(&self) -> String {
         let ((family, table), chain) = (&self.table, &self.chain);
         format!("{family} {table} {chain}")
     }
 
-    /// A chain that drops at a hook where we let nothing through ourselves: packets that come in before anything of ours
-    /// can be told apart, or that the host sends.
+    /// Returns a warning if the chain has a drop policy at prerouting, output or postrouting. Shoal inserts
+    /// no rules there, because incoming cluster traffic cannot be identified that early and the other two
+    /// hooks filter the host's own output.
     pub(super) fn problem(&self) -> Option<String> {
         let early = ["prerouting", "output", "postrouting"].contains(&self.hook.as_str());
         let name = self.told();
@@ -100,20 +100,20 @@ impl Base {
     }
 }
 
-/// Rules of one table, by chain, from `nft -j list table`.
+/// The rules of one table, by chain, parsed from the output of `nft -j list table`.
 #[derive(Debug, Default)]
 pub(super) struct Chains {
     rules: BTreeMap<String, Vec<Found>>,
 }
 
-/// A rule of others, or ours.
+/// A summary of an existing rule, foreign or managed.
 #[derive(Debug)]
 struct Found {
     handle: u64,
     comment: String,
-    /// Whether it drops or rejects.
+    /// Whether the rule may drop or reject a packet.
     drops: bool,
-    /// Where it may lead.
+    /// The chains that the rule may jump to.
     leads_to: BTreeSet<String>,
 }
 
@@ -140,7 +140,7 @@ impl Chains {
         chains
     }
 
-    /// Whether any rule that can be reached from a chain drops or rejects.
+    /// Returns whether any rule that is reachable from `chain` may drop or reject a packet.
     fn restrict(&self, chain: &str) -> bool {
         let mut seen = BTreeSet::new();
         let mut open = vec![chain.to_owned()];
@@ -157,8 +157,8 @@ impl Chains {
         false
     }
 
-    /// Lines for `nft -f` after which a chain lets the openings through, or with none, holds nothing of ours; and what
-    /// is kept there.
+    /// Returns the `nft -f` commands that install `openings` in a chain, or that remove Shoal's rules for
+    /// `None`. The second value describes the installed rules.
     pub(super) fn steps(&self, base: &Base, openings: Option<&Openings>) -> (Vec<String>, Option<String>) {
         let found = self.rules.get(&base.chain).map_or(&[][..], Vec::as_slice);
         let restricts = base.drops || self.restrict(&base.chain);
@@ -175,7 +175,7 @@ impl Chains {
         }
         let ours = found.iter().filter(|rule| rule.is_ours());
         let gone = ours.map(|rule| format!("delete rule {name} handle {}", rule.handle));
-        // Each goes before those that were put there: the last one first.
+        // `insert` prepends, so insert the rules in reverse order.
         let put = rules.iter().zip(&wanted).rev();
         let put = put.map(|(rule, comment)| {
             format!("insert rule {name} {} accept comment \"{comment}\"", rule.matches)
@@ -184,7 +184,7 @@ impl Chains {
     }
 }
 
-/// What a rule may end in, wherever in it that stands: a verdict, or a map of them.
+/// Records all verdicts in a rule's expression, including those nested in verdict maps.
 fn verdicts(expression: &Value, found: &mut Found) {
     match expression {
         Value::Array(parts) => parts.iter().for_each(|part| verdicts(part, found)),
@@ -192,7 +192,7 @@ fn verdicts(expression: &Value, found: &mut Found) {
             for (key, part) in parts {
                 match key.as_str() {
                     "drop" | "reject" => found.drops = true,
-                    // What a named map holds is not looked at.
+                    // The elements of a named map are not examined, so assume that it can drop.
                     "vmap" if part["data"].is_string() => found.drops = true,
                     "jump" | "goto" => found.leads_to.extend(part["target"].as_str().map(str::to_owned)),
                     _ => {}

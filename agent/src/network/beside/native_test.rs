@@ -53,7 +53,7 @@ fn a_table_of_ipv6_counts_where_a_network_has_it() {
     let (lines, kept) = steps(&six, &dual);
     assert!(lines.len() == 1 && lines[0].contains(find), "{lines:?}");
     assert!(kept.is_some());
-    // A table of both families gets what it got before, and that.
+    // An `inet` table gets the IPv4 rules and the neighbour discovery rule.
     let both = base("input", "drop");
     let (narrow, wide) = (steps(&both, &openings()).0, steps(&both, &dual).0);
     assert_eq!(wide[..2], narrow[..]);

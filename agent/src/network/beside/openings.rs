@@ -1,4 +1,5 @@
-//! What has to pass a host's firewall for the cluster to work, in the words of `iptables` and of `nft`. Pure.
+//! The traffic that a host firewall must allow for the cluster, rendered as rule matches for `iptables` and
+//! `nft`. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -12,39 +13,39 @@ use crate::network::ours::{self, WIREGUARD_DEVICE, fnv};
 use crate::network::side::{Block, Family, Side};
 use crate::network::view::{self, View};
 
-/// By what our rules are told from those of others, at the beginning of their comment.
+/// The tag at the start of a rule's comment that identifies the rule as Shoal's.
 pub(super) const MARK: &str = "shoal";
 
-/// When in a packet's way a rule counts.
+/// A netfilter hook at which Shoal inserts rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Hook {
     /// Before connection tracking, where Engine 28 and later drop packets that are routed straight to a container. The
     /// Engine exempts networks in `nat-unprotected` mode, but a network created by an older Engine lacks that mode and
     /// cannot be changed while it has containers.
     Prerouting,
-    /// For the host itself.
+    /// Packets addressed to the host.
     Input,
-    /// Through it.
+    /// Packets routed through the host.
     Forward,
 }
 
-/// What is to pass.
+/// The parameters from which a node's firewall allow rules are generated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Openings {
-    /// This node's host; none while it has no number.
+    /// This node's host address. `None` until the node has an overlay number.
     host: Option<Ipv4Addr>,
-    /// The other nodes' hosts.
+    /// The host addresses of the other nodes.
     peers: BTreeSet<Ipv4Addr>,
     pub(super) tunnel_port: u16,
-    /// Whether encrypted networks concern this node.
+    /// Whether this node is part of an encrypted network.
     seals: bool,
-    /// Whether networks with IPv6 do.
+    /// Whether any network in the node's view has IPv6.
     six: bool,
-    /// The networks that this node carries, by subnet. A dual-stack network has two entries.
+    /// The networks that are present on this node, by subnet. A dual-stack network has two entries.
     pub(super) networks: BTreeMap<Block, CarriedNetwork>,
 }
 
-/// The names of a network that this node carries.
+/// The name and devices of a network that is present on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CarriedNetwork {
     pub(super) name: String,
@@ -53,23 +54,25 @@ pub(super) struct CarriedNetwork {
     pub(super) tunnel: &'static str,
 }
 
-/// One rule that lets something pass.
+/// One accept rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Rule {
-    /// Which packets, in the words of its program.
+    /// The rule's matches in `iptables` or `nft` syntax.
     pub(super) matches: String,
-    /// Who and what that is.
+    /// A description of the allowed traffic.
     pub(super) about: &'static str,
 }
 
 impl Rule {
-    /// By what it is found again as it was made. Programs write rules back in words of their own.
+    /// Returns the rule's comment, which includes a hash of the matches. Rules are compared by comment,
+    /// because the tools print matches in their own normalised form.
     pub(super) fn comment(&self) -> String {
         format!("{MARK} {:016x} {}", fnv(&self.matches), self.about)
     }
 }
 
-/// The packets by which neighbours find each other in IPv6, as ARP does it in IPv4: nobody passes them on.
+/// The ICMPv6 neighbour discovery types, by name and number. They are the IPv6 equivalent of ARP and are
+/// never routed.
 const FINDING: [(&str, u8); 2] = [("nd-neighbor-solicit", 135), ("nd-neighbor-advert", 136)];
 
 const NEIGHBOURS: &str = "containers and the node find each other";
@@ -80,7 +83,7 @@ const ANSWERS: &str = "answers";
 const PORTS: &str = "published ports";
 
 impl Openings {
-    /// For a node with this view.
+    /// Derives the allow rules from a node's network view.
     #[must_use]
     pub fn of(view: &View) -> Self {
         Self {
@@ -104,7 +107,7 @@ impl Openings {
         }
     }
 
-    /// What this host and another send each other that passes at a hook of that name.
+    /// Returns samples of the packets between this host and `other` that traverse the named hook.
     pub(super) fn passing(&self, hook: &str, other: Ipv4Addr) -> Vec<Packet> {
         let Some(host) = self.host else {
             return Vec::new();
@@ -119,26 +122,27 @@ impl Openings {
             port,
             state,
         };
-        // To connection tracking nothing that comes out of a tunnel is an answer to what went in.
+        // Conntrack never sees an incoming VXLAN packet as the reply to an outgoing one, so its state is
+        // always `new`.
         let tunnel = packet(self.tunnel_port, Some("new"));
         let sealed = self.seals.then(|| packet(WIREGUARD_PORT, None));
         let probes = packet(PROBE_PORT, None);
         [tunnel, probes].into_iter().chain(sealed).collect()
     }
 
-    /// Whether anything of ours passes a table of that family.
+    /// Returns whether the cluster has traffic in this IP family.
     pub(super) fn concern(&self, family: Family) -> bool {
         family == Family::V4 || self.six
     }
 
-    /// Returns the subnets of one family that this node carries.
+    /// Returns the subnets of one family that are present on this node.
     pub(super) fn subnets(&self, family: Family) -> impl Iterator<Item = &Block> {
         self.networks
             .keys()
             .filter(move |subnet| Family::of(subnet.first) == family)
     }
 
-    /// For `iptables` and, of IPv6, `ip6tables`, each without comment and verdict.
+    /// Returns the rules for a hook in `iptables` or `ip6tables` syntax, without comment and target.
     pub(super) fn for_iptables(&self, hook: Hook, family: Family) -> Vec<Rule> {
         let rule = |about, matches: &str| Rule {
             matches: matches.to_owned(),
@@ -159,7 +163,7 @@ impl Openings {
             ];
         }
         if family == Family::V6 {
-            // Nodes call each other in IPv4, and containers ask for names so.
+            // Traffic between nodes and DNS queries use IPv4, so IPv6 needs only neighbour discovery.
             let find = FINDING.map(|(_, number)| {
                 let kind = format!("-m icmp6 --icmpv6-type {number} -m hl --hl-eq 255");
                 rule(NEIGHBOURS, &format!("-i shl+ -p ipv6-icmp {kind}"))
@@ -185,7 +189,7 @@ impl Openings {
         ask.into_iter().chain(nodes).chain(inside).collect()
     }
 
-    /// The same for `nft`, in a table of one family, or with none, of both.
+    /// Returns the rules for a hook in `nft` syntax. `family` is `None` for an `inet` table.
     pub(super) fn for_nft(&self, hook: Hook, family: Option<Family>) -> Vec<Rule> {
         let rule = |about, matches: String| Rule { matches, about };
         if hook == Hook::Prerouting {
@@ -214,7 +218,8 @@ impl Openings {
         find.into_iter().chain(calls.into_iter().flatten()).collect()
     }
 
-    /// Who calls the node in IPv4.
+    /// Returns the IPv4 input rules, which allow DNS queries from containers, and tunnels and probes from
+    /// other nodes.
     fn calls_for_nft(&self) -> Vec<Rule> {
         let rule = |about, matches: String| Rule { matches, about };
         let names = format!(
@@ -239,14 +244,15 @@ impl Openings {
         rules
     }
 
-    /// WireGuard's port behind others, where it is used.
+    /// Returns the WireGuard port with a leading separator, or an empty string if this node uses no
+    /// encryption.
     fn sealed(&self, behind: &str) -> String {
         let port = self.seals.then(|| format!("{behind}{WIREGUARD_PORT}"));
         port.unwrap_or_default()
     }
 }
 
-/// What rules are about, each once, for people.
+/// Joins the distinct descriptions of `rules` for the status output.
 pub(super) fn told(rules: &[Rule]) -> String {
     let mut about: Vec<_> = rules.iter().map(|rule| rule.about).collect();
     about.dedup();

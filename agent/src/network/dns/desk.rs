@@ -1,5 +1,8 @@
-//! Where a question is read, looked up and answered, or handed on to the host's resolvers; where it is counted, and where
-//! the log hears of trouble. No sockets of its own.
+//! DNS request handler. Resolves queries for cluster names and forwards all other queries to upstream
+//! resolvers.
+//!
+//! The sockets belong to the listener. This module parses and resolves queries, updates the metrics and logs
+//! failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,15 +14,16 @@ use super::limits::{Place, Quiet};
 use super::message::{Asked, Read, Way, read};
 use super::names::{Answer, Names};
 
-/// Between two lines in the log about the same trouble.
+/// Minimum interval between two failure log lines.
 const SAID_EVERY_S: u64 = 60;
 
-/// Questions that came, by what they were about: `cluster`, `outside`, `refused`, `wrong`.
+/// Counter of queries, labelled `about`: `cluster`, `outside`, `refused` or `wrong`.
 const QUERIES: &str = "shoal_agent_dns_queries";
-/// Questions that stayed without an answer, by why: `busy`, `list`, `nobody`, `silent`, `connections`.
+/// Counter of failed queries and rejected connections, labelled `why`: `busy`, `list`, `nobody`, `silent` or
+/// `connections`.
 const FAILURES: &str = "shoal_agent_dns_failures";
 
-/// Answers.
+/// Resolves DNS queries. All listeners share one handler.
 #[derive(Debug)]
 pub(super) struct Desk {
     known: RwLock<Known>,
@@ -28,28 +32,28 @@ pub(super) struct Desk {
     said: Quiet,
 }
 
-/// Whom containers want to have asked about outside names, by their address; the host's resolvers for all others.
+/// Custom upstream resolvers by container address. Containers without an entry use the host's resolvers.
 pub type OwnResolvers = BTreeMap<Ipv4Addr, Vec<IpAddr>>;
 
-/// What is known at the moment.
+/// The lookup data derived from the current network view.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Known {
     pub(super) names: Arc<Names>,
-    /// Our own addresses: questions are not handed on to them.
+    /// The agent's own listen addresses. Queries are never forwarded to them.
     pub(super) gateways: Arc<BTreeSet<Ipv4Addr>>,
 }
 
-/// What becomes of a message.
+/// The handler's decision on an incoming message.
 pub(super) enum Reply {
-    /// This is sent back.
+    /// Send this response.
     Now(Vec<u8>),
-    /// To be asked of the host's resolvers.
+    /// Forward the query upstream.
     Later(Box<Later>),
-    /// Nothing is.
+    /// Send no response.
     Never,
 }
 
-/// A question about an outside name.
+/// A query for an external name, ready to be forwarded.
 pub(super) struct Later {
     asked: Box<Asked>,
     message: Vec<u8>,
@@ -69,17 +73,17 @@ impl Desk {
         }
     }
 
-    /// From now on answers by these names.
+    /// Replaces the lookup data.
     pub(super) fn know(&self, known: Known) {
         *self.known.write().unwrap_or_else(PoisonError::into_inner) = known;
     }
 
-    /// From now on asks for these containers whom they want.
+    /// Replaces the containers' custom upstream resolvers.
     pub(super) fn ask_for(&self, own: OwnResolvers) {
         *self.own.write().unwrap_or_else(PoisonError::into_inner) = own;
     }
 
-    /// Looks at a message from a container with this address.
+    /// Handles a message from the container with the address `asker`.
     pub(super) fn take(&self, message: &[u8], asker: Ipv4Addr, way: Way) -> Reply {
         let asked = match read(message, way) {
             Read::Asked(asked) => asked,
@@ -116,7 +120,8 @@ impl Desk {
         own.get(&asker).cloned().unwrap_or_default()
     }
 
-    /// Asks the resolvers of the container, or the host's.
+    /// Forwards a query to the container's resolvers, or to the host's, and returns the response for the
+    /// client.
     pub(super) async fn ask(&self, later: Box<Later>) -> Vec<u8> {
         let asked = &later.asked;
         let whom = (&later.own[..], &*later.gateways);
@@ -131,7 +136,7 @@ impl Desk {
         }
     }
 
-    /// A connection was closed at once: there are too many.
+    /// Records a TCP connection that was rejected because of the connection limit.
     pub(super) fn turned_away(&self) {
         count(FAILURES, "why", "connections");
         if let Some(unsaid) = self.said.is_time(Instant::now()) {

@@ -1,5 +1,5 @@
-//! The sockets of one gateway: UDP and TCP on a port of ours. They hand each question to `desk` and send back what it
-//! says; they know no names.
+//! The UDP and TCP DNS listener on one gateway address. Passes each query to the handler and sends back its
+//! response.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -20,60 +20,61 @@ use super::limits::{Place, Places};
 use super::message::{MESSAGE_MAX, Way};
 use crate::network::holder;
 
-/// Connections that wait to be taken.
+/// The TCP listen backlog.
 const BACKLOG: u32 = 128;
-/// How long a connection may be silent (RFC 7766 asks for seconds).
+/// Idle timeout of a TCP connection. RFC 7766 recommends a timeout on the order of seconds.
 const IDLE_S: u64 = 10;
-/// Wait after a socket itself failed.
+/// Delay after a failed receive or accept.
 const PAUSE_MS: u64 = 50;
-/// Connections of all containers.
+/// Maximum number of TCP connections from all containers.
 const CONNECTIONS_MAX: usize = 1_024;
-/// Connections of one container.
+/// Maximum number of TCP connections from one container.
 const CONNECTIONS_EACH_MAX: usize = 32;
 
-/// Why a gateway has no door.
+/// An error in opening the DNS listener on a gateway.
 #[derive(Debug, thiserror::Error)]
 pub enum DoorError {
-    /// Somebody else is there.
+    /// Another process holds the port.
     #[error("port {port} of {gateway} ({protocol}) is held by {holder}: names are not answered there")]
     Taken {
-        /// Of which network.
+        /// The gateway address.
         gateway: Ipv4Addr,
-        /// Ours.
+        /// The DNS server's port.
         port: u16,
-        /// UDP or TCP.
+        /// `udp` or `tcp`.
         protocol: &'static str,
-        /// As far as it is known.
+        /// A description of the process that holds the port, as far as it is known.
         holder: String,
     },
-    /// Anything else.
+    /// Any other socket error.
     #[error("cannot listen on port {port} of {gateway}: {source}")]
     Failed {
-        /// Of which network.
+        /// The gateway address.
         gateway: Ipv4Addr,
-        /// Ours.
+        /// The DNS server's port.
         port: u16,
-        /// What the kernel said.
+        /// The error from the kernel.
         source: io::Error,
     },
 }
 
-/// An open door; closed when dropped.
+/// A running listener. Dropping it closes the sockets.
 #[derive(Debug)]
 pub(super) struct Door {
     _tasks: JoinSet<()>,
 }
 
-/// Places for connections through all doors.
+/// Creates the TCP connection limiter that all listeners share.
 pub(super) fn connections() -> Arc<Places> {
     Places::new(CONNECTIONS_MAX, CONNECTIONS_EACH_MAX)
 }
 
 impl Door {
-    /// Opens the door of a gateway. Its address need not be there yet: it comes with the Engine's bridge.
+    /// Starts listening on a gateway address. The address need not exist yet: it appears when the Engine
+    /// creates the bridge.
     ///
     /// # Errors
-    /// When a socket cannot be had.
+    /// Fails if a socket cannot be created or bound.
     pub(super) fn open(
         gateway: Ipv4Addr,
         port: u16,
@@ -127,7 +128,7 @@ fn streams(at: SocketAddrV4) -> io::Result<TcpListener> {
     }
     let socket = TcpSocket::new_v4()?;
     sockopt::set_ip_freebind(&socket, true)?;
-    // Connections of an agent that was here before may still linger.
+    // Connections of the previous agent process may still linger.
     socket.set_reuseaddr(true)?;
     socket.bind(at.into())?;
     socket.listen(BACKLOG)
@@ -135,7 +136,7 @@ fn streams(at: SocketAddrV4) -> io::Result<TcpListener> {
 
 async fn take_datagrams(socket: Arc<UdpSocket>, desk: Arc<Desk>) {
     let mut buffer = vec![0; MESSAGE_MAX];
-    // Ends with the door, and all that it waits for with it.
+    // Dropping the listener drops this set, which aborts the pending forwards.
     let mut asking = JoinSet::new();
     loop {
         let (length, asker) = match socket.recv_from(&mut buffer).await {
@@ -186,7 +187,7 @@ async fn take_streams(listener: TcpListener, desk: Arc<Desk>, connections: Arc<P
     }
 }
 
-/// Answers what comes on a connection, in its order, until it is closed or silent for long.
+/// Serves the queries on a TCP connection in order, until it is closed or idle for too long.
 async fn converse(mut stream: TcpStream, asker: Ipv4Addr, desk: Arc<Desk>, _place: Place) {
     let idle = Duration::from_secs(IDLE_S);
     while let Ok(Ok(message)) = timeout(idle, read_framed(&mut stream)).await {

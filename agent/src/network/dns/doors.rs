@@ -1,5 +1,5 @@
-//! The running whole: takes views, keeps the tables of names and one door for each gateway in step with them, and tries
-//! again where a door could not be opened.
+//! The DNS server. For each new network view it rebuilds the name tables and keeps one listener open on each
+//! gateway address. Listeners that fail to open are retried.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -21,17 +21,17 @@ use super::names::Names;
 use super::resolvers::RESOLV_CONF;
 use crate::network::view::{View, carried};
 
-/// Between two tries to open a door.
+/// Interval between attempts to open a listener.
 const RETRY_S: u64 = 2;
 
-/// Where names are answered, and whom to ask for others.
+/// The DNS server's listen port and upstream settings.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Port of each gateway on which questions arrive.
+    /// The port to listen on at each gateway address.
     pub port: u16,
-    /// Names the host's resolvers.
+    /// The file that lists the host's resolvers.
     pub resolv_conf: PathBuf,
-    /// Port on which they are asked: 53, but for tests.
+    /// The port of the upstream resolvers. It is 53 except in tests.
     pub resolver_port: u16,
 }
 
@@ -45,10 +45,10 @@ impl Default for Config {
     }
 }
 
-/// Gateways where names are not answered, and why. Empty when all is well.
+/// The error message for each gateway that has no working listener.
 pub type Problems = BTreeMap<Ipv4Addr, String>;
 
-/// Answers names until it is dropped.
+/// The node's DNS server, which runs until it is dropped.
 #[derive(Debug)]
 pub struct Dns {
     desk: Arc<Desk>,
@@ -58,7 +58,7 @@ pub struct Dns {
 }
 
 impl Dns {
-    /// Begins, with no network yet. Needs a tokio runtime.
+    /// Spawns the server on the current tokio runtime. It has no listeners until the first view arrives.
     #[must_use]
     pub fn start(config: Config) -> Self {
         let (views, shown) = watch::channel(None);
@@ -81,23 +81,23 @@ impl Dns {
         }
     }
 
-    /// Answers by this view from now on; tasks of this node that take no connections are aside in it already. While
-    /// tables are made of one view, of all that come only the last counts.
+    /// Sets the view to serve. Local tasks that accept no connections must already be marked as not ready in
+    /// it. If several views arrive during a rebuild of the tables, only the last is used.
     pub fn show(&self, view: Arc<View>) {
         self.views.send_replace(Some(view));
     }
 
-    /// Asks for these containers whom they want about outside names.
+    /// Sets the containers' custom upstream resolvers.
     pub fn ask_for(&self, own: OwnResolvers) {
         self.desk.ask_for(own);
     }
 
-    /// Answers nobody from now on: the node leaves.
+    /// Closes all listeners. Called when the node leaves its cluster.
     pub fn clear(&self) {
         self.views.send_replace(None);
     }
 
-    /// Where names are not answered, now and later.
+    /// Subscribes to the listener errors.
     #[must_use]
     pub fn problems(&self) -> watch::Receiver<Problems> {
         self.problems.clone()
@@ -143,7 +143,7 @@ impl Doors {
     async fn take(&mut self, view: Arc<View>) {
         self.wanted = gateways(&view);
         let gateways = Arc::new(self.wanted.clone());
-        // Milliseconds where tasks are counted in thousands.
+        // Building the tables takes milliseconds with thousands of tasks, so run it on a blocking thread.
         let names = tokio::task::spawn_blocking(move || Names::of(&view)).await;
         match names {
             Ok(names) => self.desk.know(Known {
@@ -179,7 +179,7 @@ impl Doors {
         self.say(problems);
     }
 
-    /// Each trouble once.
+    /// Publishes the listener errors, and logs those that are new.
     fn say(&self, problems: Problems) {
         self.problems.send_if_modified(|said| {
             for (gateway, problem) in &problems {
@@ -194,7 +194,7 @@ impl Doors {
     }
 }
 
-/// This node's gateway on each network that it carries: the first address of its block.
+/// Returns this node's gateway on each of its networks: the first address of its block.
 fn gateways(view: &View) -> BTreeSet<Ipv4Addr> {
     let blocks = carried(view).filter_map(|(_, network)| network.blocks.get(&view.node));
     blocks.map(|block| block.first()).collect()
