@@ -1,7 +1,17 @@
-//! From what is assigned and what is seen to what is to be done: pure, level-triggered, the same for a first start,
-//! a restart of the agent, and any later moment.
+//! Task reconciliation. Compares the node's assignments with the containers that the Engine reports and
+//! returns the actions that bring them together.
 //!
-//! It holds no socket and reads no clock. A container without a word about it is reported, never touched.
+//! Reconciliation is level-triggered: the same pass handles the first start, an agent restart and every later
+//! change. It is pure, with no I/O and no clock. Each pass:
+//!
+//! 1. creates a record for each new task;
+//! 2. steps each task's state machine, which yields at most one action per task;
+//! 3. lists the unknown containers, which carry the cluster's label but match no assignment;
+//! 4. removes unknown containers that have not been running for a grace period;
+//! 5. drops the records of tasks that have no assignment, container or job left.
+//!
+//! Steps 3 to 5 are skipped while the Engine is unresponsive. A missing assignment never stops a container: a
+//! running unknown container is reported to the managers, which decide whether to keep or remove it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,66 +23,68 @@ use crate::assignments::{Assigned, Assignments};
 use crate::engine::{ContainerState, Observed};
 use crate::task::{Action, Job, Outcome, Predecessor, Record, ShutdownPhase, Wanted, World};
 
-/// How long an ended container that nobody names is left alone.
+/// How long a stopped container without an assignment is kept before it is removed.
 pub const LEFTOVER_GRACE_MS: u64 = 60_000;
 
-/// All an agent knows about tasks.
+/// The agent's complete task state, desired and observed.
 #[derive(Debug, Clone, Default)]
 pub struct Local {
-    /// What the managers want.
+    /// The desired state, as received from the managers.
     pub assignments: Assignments,
-    /// A complete set came since this agent runs: only then is an ended container nobody names a leftover.
+    /// Whether a complete assignment set has arrived since the agent started. No leftover container is
+    /// removed before then.
     pub confirmed: bool,
-    /// What is remembered of each task.
+    /// The state machine of each task.
     pub records: BTreeMap<TaskId, Record>,
-    /// What the Engine has, by container id.
+    /// The containers that the Engine reports, by container id.
     pub containers: BTreeMap<String, Observed>,
-    /// Tasks whose container is there and could not be read: left alone.
+    /// Tasks with a container that exists but could not be inspected. Their state machines are not stepped.
     pub unreadable: BTreeSet<TaskId>,
-    /// Since when an ended container is a leftover.
+    /// When each stopped, unassigned container was first seen as a leftover, by container id.
     pub leftover_since: BTreeMap<String, Timestamp>,
-    /// Set while the host shuts down.
+    /// The phase of the host shutdown, if one is in progress.
     pub shutdown: Option<ShutdownPhase>,
 }
 
-/// What is to be done now.
+/// The result of one reconcile pass.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Things to do, in order.
+    /// Actions to execute, in order.
     pub actions: Vec<Action>,
-    /// Tasks whose containers are here and that no word covers: the managers are asked.
+    /// Containers to report to the managers for a keep-or-remove decision.
     pub unknown: Vec<Unknown>,
-    /// When to look again even if nothing happens.
+    /// When to reconcile again even if no event arrives.
     pub wake_at: Option<Timestamp>,
 }
 
-/// A container with the cluster's label that is not in the set.
+/// A container that has the cluster's label but no assignment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Unknown {
-    /// The task it was made for.
+    /// The task that the container was created for.
     pub task: TaskId,
-    /// The Engine's id.
+    /// The container id.
     pub container: String,
-    /// Name.
+    /// The container name.
     pub name: String,
-    /// Whether it still runs.
+    /// Whether the container is running.
     pub state: UnknownState,
 }
 
-/// Whether an unknown container still runs.
+/// The coarse state of an unknown container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum UnknownState {
-    /// It runs.
+    /// The container is running or being removed.
     Running,
-    /// It does not.
+    /// The container has exited or never started.
     Ended,
 }
 
-/// Decides what is next on this node.
+/// Runs one reconcile pass. Updates the task records and returns the actions to execute.
 pub fn reconcile(local: &mut Local, world: &World) -> Plan {
     let mut plan = Plan::default();
     note_assigned(local, world);
-    // Taken out for as long as they are looked at: nothing here changes them, and they are too many to copy.
+    // Move the containers out for the pass, so that `local` can be borrowed mutably. The pass does not modify
+    // them, and they are too many to clone.
     let containers = std::mem::take(&mut local.containers);
     let by_task = ByTask::of(&containers);
     for task in local.records.keys().copied().collect::<Vec<_>>() {
@@ -87,14 +99,15 @@ pub fn reconcile(local: &mut Local, world: &World) -> Plan {
     plan
 }
 
-/// Takes in what came of a job.
+/// Applies the outcome of a job to its task's record, if the record still exists.
 pub fn outcome(local: &mut Local, task: TaskId, outcome: Outcome, now: Timestamp) {
     if let Some(record) = local.records.get_mut(&task) {
         record.outcome(outcome, now);
     }
 }
 
-/// Tasks whose files must be there: those that have not ended.
+/// Returns the tasks that still need their secret and config files: those that are not terminal, have a job
+/// in progress, or have no record but a container that has not exited.
 #[must_use]
 pub fn files_wanted(local: &Local) -> BTreeSet<TaskId> {
     let live = local
@@ -111,7 +124,8 @@ pub fn files_wanted(local: &Local) -> BTreeSet<TaskId> {
     live.map(|record| record.task).chain(unknown).collect()
 }
 
-/// Every assigned task has a record, and so has every task that is to go while something of it is left.
+/// Creates the missing records: for assigned tasks, and for containers that must stop because the managers
+/// removed their task or the host is shutting down.
 fn note_assigned(local: &mut Local, world: &World) {
     for (task, assigned) in &local.assignments.tasks {
         local
@@ -128,7 +142,8 @@ fn note_assigned(local: &mut Local, world: &World) {
     }
 }
 
-/// Containers, task by task: the running one first where a task has several, then by their ids.
+/// Containers sorted by task. Within a task, running containers come first, and ties are ordered by container
+/// id.
 struct ByTask<'c>(Vec<&'c Observed>);
 
 impl<'c> ByTask<'c> {
@@ -138,7 +153,7 @@ impl<'c> ByTask<'c> {
         Self(all)
     }
 
-    /// Those of one task.
+    /// Returns the containers of `task`.
     fn get(&self, task: TaskId) -> &[&'c Observed] {
         let first = self.0.partition_point(|seen| seen.task < task);
         let end = self.0.partition_point(|seen| seen.task <= task);
@@ -171,7 +186,7 @@ fn step_task(local: &mut Local, by_task: &ByTask<'_>, task: TaskId, world: &Worl
     let action = match (local.shutdown, wanted) {
         (Some(phase), _) if !is_stopped => record.step_shutdown(phase, container, world),
         (_, Some(wanted)) => record.step(wanted, container, world),
-        // An unassigned task stays as it is until the managers decide.
+        // Leave an unassigned task unchanged until the managers decide to keep or remove it.
         (_, None) => return,
     };
     if let Some(then) = record.not_before.filter(|then| *then > world.now) {
@@ -180,8 +195,9 @@ fn step_task(local: &mut Local, by_task: &ByTask<'_>, task: TaskId, world: &Worl
     plan.actions.extend(action);
 }
 
-/// A running container that mounts a volume of a task which is about to start, and that is either in no assignment or a
-/// stopping task of another service. A renamed service must not write to its volume together with its former self.
+/// Finds a running container that mounts a volume of a task that is about to start, and is either unassigned
+/// or a stopping task of another service. This keeps a renamed service from writing to its volume while a
+/// task under the old name still does.
 fn volume_holder<'c>(local: &Local, by_task: &ByTask<'c>, assigned: &Assigned) -> Option<Predecessor<'c>> {
     local
         .records
@@ -234,7 +250,8 @@ fn predecessor(local: &Local, by_task: &ByTask<'_>, inherits: Option<TaskId>) ->
     }
 }
 
-/// Containers of the cluster that no assignment names.
+/// Adds the unassigned containers to the plan's unknown list, and tracks the stopped ones as leftovers. Skips
+/// tasks that the managers have decided to keep or remove.
 fn strangers(local: &mut Local, by_task: &ByTask<'_>, world: &World, plan: &mut Plan) {
     let mut leftovers = BTreeMap::new();
     for list in by_task.0.chunk_by(|one, next| one.task == next.task) {
@@ -268,7 +285,7 @@ fn strangers(local: &mut Local, by_task: &ByTask<'_>, world: &World, plan: &mut 
     local.leftover_since = leftovers;
 }
 
-/// Removes what has ended and was named by nobody for long enough.
+/// Plans the removal of leftover containers once their grace period has expired.
 fn sweep_leftovers(
     local: &mut Local,
     containers: &BTreeMap<String, Observed>,
@@ -295,7 +312,8 @@ fn sweep_leftovers(
     }
 }
 
-/// Records of tasks that no word and no container holds are dropped.
+/// Drops the records of tasks that have no assignment, job or container, along with the managers' keep and
+/// remove decisions for them.
 fn forget(local: &mut Local, by_task: &ByTask<'_>) {
     let Local {
         assignments, records, ..
@@ -316,7 +334,7 @@ fn forget(local: &mut Local, by_task: &ByTask<'_>) {
     }
 }
 
-/// Whether a task's container may be sent connections.
+/// Returns whether connections may be routed to the task's container.
 #[must_use]
 pub fn takes_connections(record: &Record) -> bool {
     record.status.state == TaskState::Running && record.ending.is_none() && record.job != Some(Job::Stop)

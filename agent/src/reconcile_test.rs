@@ -96,7 +96,7 @@ fn files_of_an_unknown_running_container_stay() {
     assert!(files_wanted(&bench.local).contains(&task_id(1)));
 }
 
-/// Something that happens to a node.
+/// An input or fault that the property test applies to a node.
 #[derive(Debug, Clone)]
 enum Event {
     Assign(Vec<(u64, DesiredState)>),
@@ -140,7 +140,7 @@ fn happen(bench: &mut Bench, wanted: &mut BTreeMap<u64, DesiredState>, event: Ev
     match event {
         Event::Assign(list) => {
             for (task, desired) in list {
-                // Managers never take a word back.
+                // A task's desired state never moves backwards.
                 let now = wanted.entry(task).or_insert(desired);
                 *now = (*now).max(desired);
             }
@@ -175,7 +175,8 @@ fn happen(bench: &mut Bench, wanted: &mut BTreeMap<u64, DesiredState>, event: Ev
     }
 }
 
-/// Never two containers of a task, never a second start, never a step back, and at rest what was asked is so.
+/// Asserts the invariants: a task has at most one container, starts at most once, never moves to an earlier
+/// state and never leaves a terminal state.
 fn check(bench: &mut Bench, before: &BTreeMap<u64, TaskState>) {
     let containers = bench.engine.containers();
     for n in 1..5 {

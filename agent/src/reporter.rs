@@ -1,20 +1,22 @@
-//! What goes up: the newest status of each task, what is unknown here, whether the Engine answers. Newest wins; a whole
-//! account opens every session, so that nothing of an old one needs to be repeated.
+//! Buffers the reports for the managers: task statuses, unknown containers and the Engine's status.
+//!
+//! Only the latest value of each is kept. Every session starts with a full snapshot, so reports lost with an
+//! earlier session need no retransmission.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use shoal_proto::id::TaskId;
 use shoal_proto::task::TaskStatus;
 
-/// Reports one message carries.
+/// Maximum number of task statuses in one message.
 pub const BATCH_MAX: usize = 500;
 
-/// Whether the Engine answers.
+/// The Engine's availability, as reported to the managers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineWord {
-    /// It does.
+    /// The Engine responds.
     Answers,
-    /// It does not: its words.
+    /// The Engine does not respond. Holds the error message.
     Silent(String),
     /// The host is shutting down.
     HostShutdown,
@@ -23,15 +25,15 @@ pub enum EngineWord {
 /// One message to the managers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Report {
-    /// Newest statuses.
+    /// The latest statuses of tasks that changed.
     Tasks(Vec<(TaskId, TaskStatus)>),
-    /// Containers of the cluster that are in no assignment, with their names; the whole list.
+    /// The complete list of the cluster's unassigned containers on this node, as container names by task.
     Unknown(BTreeMap<TaskId, String>),
-    /// Whether the Engine answers.
+    /// The Engine's availability.
     Engine(EngineWord),
 }
 
-/// What has not gone up yet.
+/// Tracks the latest value of each report and whether it has been sent.
 #[derive(Debug, Clone, Default)]
 pub struct Reporter {
     newest: BTreeMap<TaskId, TaskStatus>,
@@ -43,7 +45,7 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// Takes in the present status of a task.
+    /// Records a task's current status, and queues it if it changed.
     pub fn note(&mut self, task: TaskId, status: &TaskStatus) {
         if self.newest.get(&task) != Some(status) {
             self.newest.insert(task, status.clone());
@@ -51,19 +53,19 @@ impl Reporter {
         }
     }
 
-    /// Forgets the tasks that are not among these.
+    /// Drops the tasks for which `known` returns false.
     pub fn retain(&mut self, known: impl Fn(&TaskId) -> bool) {
         self.newest.retain(|task, _| known(task));
         self.changed.retain(|task| known(task));
     }
 
-    /// Takes in which tasks are unknown here.
+    /// Replaces the list of unknown containers, and queues it if it changed.
     pub fn note_unknown(&mut self, unknown: BTreeMap<TaskId, String>) {
         self.unknown_changed |= unknown != self.unknown;
         self.unknown = unknown;
     }
 
-    /// Records the Engine's state. Nothing replaces [`EngineWord::HostShutdown`].
+    /// Records the Engine's status. [`EngineWord::HostShutdown`] is final and is never overwritten.
     pub fn note_engine(&mut self, word: EngineWord) {
         if self.engine == Some(EngineWord::HostShutdown) {
             return;
@@ -72,7 +74,8 @@ impl Reporter {
         self.engine = Some(word);
     }
 
-    /// The whole account that opens a session; from here on only changes go up.
+    /// Starts a session. Returns all task statuses for the hello message, and queues the Engine's status and
+    /// any unknown containers again. After that, only changes are sent.
     pub fn open(&mut self) -> Vec<(TaskId, TaskStatus)> {
         self.changed.clear();
         self.unknown_changed = !self.unknown.is_empty();
@@ -83,7 +86,8 @@ impl Reporter {
             .collect()
     }
 
-    /// The next thing that has not gone up yet.
+    /// Takes the next unsent report. The Engine's status goes first, then task statuses, then unknown
+    /// containers.
     pub fn take_next(&mut self) -> Option<Report> {
         if let Some(word) = self.engine.clone().filter(|_| self.engine_changed) {
             self.engine_changed = false;

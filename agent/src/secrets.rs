@@ -1,6 +1,8 @@
-//! Secrets and configs as files of the host: one directory per task, owned as asked, gone with the task.
+//! Stores secrets and configs as files on the host, in one directory per task, with the requested owner and
+//! mode.
 //!
-//! Secrets live on a tmpfs and nowhere else; configs beside the agent's data. Which tasks have files is decided elsewhere.
+//! Secrets are written only to a tmpfs. Configs are stored on disk with the agent's data. The caller decides
+//! which tasks still need their files.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -13,30 +15,30 @@ use rustix::mount::{MountFlags, mount};
 use shoal_proto::container::FileTarget;
 use shoal_proto::id::TaskId;
 
-/// Where secrets are unless configured otherwise.
+/// Default directory for secret files.
 pub const SECRETS_DIR: &str = "/run/shoal/secrets";
-/// What `statfs` calls a tmpfs.
+/// The `statfs` file system type of tmpfs.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
-/// What `statfs` calls a ramfs.
+/// The `statfs` file system type of ramfs.
 const RAMFS_MAGIC: u64 = 0x8584_58f6;
 
-/// Why files could not be made or removed.
+/// A failure to create or remove secret and config files.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretsError {
-    /// The file system said no.
+    /// A file system operation failed.
     #[error("{path}: {source}")]
     Io {
-        /// What was touched.
+        /// The affected file or directory.
         path: PathBuf,
-        /// Its words.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Secrets would reach a disk.
+    /// The secrets directory is not in memory, and mounting a tmpfs on it failed.
     #[error("{path} is not a tmpfs and one could not be mounted there: {source}")]
     NotMemory {
-        /// The directory.
+        /// The secrets directory.
         path: PathBuf,
-        /// Why not.
+        /// The mount error.
         source: io::Error,
     },
 }
@@ -44,24 +46,24 @@ pub enum SecretsError {
 /// Whether a file is a secret or a config.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
-    /// In memory only.
+    /// Stored in memory only.
     Secret,
-    /// On disk.
+    /// Stored on disk.
     Config,
 }
 
-/// One file to be made.
+/// A secret or config file to write.
 #[derive(Debug, Clone, Copy)]
 pub struct NewFile<'a> {
-    /// Where it may lie.
+    /// Selects the secrets or the configs directory.
     pub kind: FileKind,
-    /// Owner and mode as asked.
+    /// The requested owner and mode.
     pub target: &'a FileTarget,
-    /// Content.
+    /// The file's content.
     pub bytes: &'a [u8],
 }
 
-/// The two places where files are.
+/// Manages the files under the secrets directory and the configs directory.
 #[derive(Debug, Clone)]
 pub struct SecretFiles {
     secrets: PathBuf,
@@ -69,7 +71,7 @@ pub struct SecretFiles {
 }
 
 impl SecretFiles {
-    /// Files below these two directories.
+    /// Uses the given root directories without creating them.
     #[must_use]
     pub fn new(secrets: impl Into<PathBuf>, configs: impl Into<PathBuf>) -> Self {
         Self {
@@ -78,10 +80,11 @@ impl SecretFiles {
         }
     }
 
-    /// Makes sure that secrets stay in memory: a unit has mounted a tmpfs, or it is mounted now.
+    /// Creates both directories and mounts a tmpfs on the secrets directory, unless it is already in memory,
+    /// as when a systemd unit has mounted one.
     ///
     /// # Errors
-    /// When there is no tmpfs and none can be mounted.
+    /// Fails if a directory cannot be created or the tmpfs cannot be mounted.
     pub fn prepare(&self) -> Result<(), SecretsError> {
         make_dir(&self.configs)?;
         make_dir(&self.secrets)?;
@@ -89,7 +92,7 @@ impl SecretFiles {
             return Ok(());
         }
         let mounted = mount_tmpfs(&self.secrets, c"mode=0700,noswap").or_else(|_| {
-            // Kernels before 6.4 do not know noswap.
+            // Kernels before 6.4 do not support `noswap`.
             mount_tmpfs(&self.secrets, c"mode=0700")
         });
         mounted.map_err(|source| SecretsError::NotMemory {
@@ -106,11 +109,13 @@ impl SecretFiles {
         root.join(&*task.text())
     }
 
-    /// Writes a task's files, anew where they were there before. Answers their paths in the same order. Owners given by
-    /// name are settled by [`SecretFiles::own`] once the container's own list of names can be read.
+    /// Writes a task's files, replacing existing ones, and returns their paths in the same order.
+    ///
+    /// Only numeric owners are applied here. An owner given by name is set with [`SecretFiles::own`] once the
+    /// container's `/etc/passwd` and `/etc/group` can be read.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails on a file system error.
     pub fn write(&self, task: TaskId, files: &[NewFile<'_>]) -> Result<Vec<PathBuf>, SecretsError> {
         let mut paths = Vec::new();
         for (number, file) in files.iter().enumerate() {
@@ -126,10 +131,10 @@ impl SecretFiles {
         Ok(paths)
     }
 
-    /// Gives a file to its owner.
+    /// Sets the owner and group of a file.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if `chown` fails.
     pub fn own(path: &Path, uid: u32, gid: u32) -> Result<(), SecretsError> {
         chown(path, Some(uid), Some(gid)).map_err(|source| SecretsError::Io {
             path: path.to_owned(),
@@ -137,10 +142,11 @@ impl SecretFiles {
         })
     }
 
-    /// Removes the files of every task but these. Answers the tasks whose files went.
+    /// Removes the files of all tasks that are not in `wanted`. Returns the tasks that had files removed.
     ///
     /// # Errors
-    /// When the file system says no; the other tasks' files went all the same.
+    /// Fails on a file system error. A directory that cannot be removed does not prevent the removal of the
+    /// others.
     pub fn sweep(&self, wanted: &BTreeSet<TaskId>) -> Result<BTreeSet<TaskId>, SecretsError> {
         let mut gone = BTreeSet::new();
         let mut failed = None;
@@ -211,7 +217,7 @@ fn task_dirs(root: &Path) -> Result<Vec<(TaskId, PathBuf)>, SecretsError> {
     let mut out = Vec::new();
     for entry in entries {
         let entry = entry.map_err(failed)?;
-        // What is not named after a task is not ours.
+        // Skip entries that are not named after a task id: the agent did not create them.
         if let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) {
             out.push((task, entry.path()));
         }
@@ -219,7 +225,7 @@ fn task_dirs(root: &Path) -> Result<Vec<(TaskId, PathBuf)>, SecretsError> {
     Ok(out)
 }
 
-/// The number of a user or group in `/etc/passwd` or `/etc/group`.
+/// Looks up a user or group name in the content of `/etc/passwd` or `/etc/group` and returns its numeric id.
 #[must_use]
 pub fn number_of(names: &str, wanted: &str) -> Option<u32> {
     names.lines().find_map(|line| {

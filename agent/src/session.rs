@@ -1,5 +1,20 @@
-//! The way to the managers, and the only door to the wire: finds the leader, keeps one session with it, passes words down
-//! and reports up. It decides nothing about tasks.
+//! The agent's session with the leader. Finds the leader, keeps one session open to it, forwards its commands
+//! to the agent loop and sends reports back. All conversion to and from wire types happens here. The session
+//! makes no decisions about tasks.
+//!
+//! ```text
+//! agent                                                        leader
+//!   session stream    -- hello, reports, node description -->
+//!                     <-- welcome, assignments, commands ----
+//!   heartbeat thread  -- heartbeats, applied index --------->  (separate connection)
+//!   bulk stream       <-- logs, exec, images, volumes ------>  (separate connection, on demand)
+//! ```
+//!
+//! To find the leader, the agent dials the known managers in random order and follows their redirects. After
+//! a round in which no manager accepts the session, it retries with jittered exponential backoff. It gives up
+//! only if the node has been removed from the cluster or the agent stops.
+//!
+//! Certificate renewal and polling of the node description run in the background, across sessions.
 
 mod backoff;
 mod bulk;
@@ -33,75 +48,76 @@ use backoff::{Backoff, Said};
 pub use content::Contents;
 pub use usage::export as export_usage;
 
-/// Hints at a leader followed in a row before the wait.
+/// Maximum number of consecutive redirects to follow before backing off.
 const REDIRECTS_MAX: usize = 4;
-/// Wait after a manager answers that nobody leads: an election takes about so long.
+/// Delay after a manager responds that there is no leader. An election takes about this long.
 const NO_LEADER_MS: u64 = 150;
 
-/// What a session is made of.
+/// The dependencies and shared state of the session and its background tasks.
 #[derive(Clone)]
 pub struct Link {
-    /// Who we are.
+    /// The node's current TLS credentials.
     pub live: LiveCredentials,
-    /// Where that is kept.
+    /// The directory that stores the credentials and the membership.
     pub folder: Folder,
     /// Digest of this host's machine-id.
     pub machine: Option<Digest>,
-    /// What the node is.
+    /// The node's ids and host properties.
     pub facts: NodeFacts,
-    /// The Engine, for what it says about itself, for logs and registries.
+    /// The Engine client, used for the node description and for bulk requests such as logs and registry
+    /// lookups.
     pub engine: Arc<dyn Engine>,
-    /// The loop.
+    /// Handle to the agent loop.
     pub agent: AgentHandle,
-    /// Where the host is reached; empty as the manager sees it.
+    /// The node's advertised address. If empty, the manager uses the connection's source address.
     pub advertise: String,
-    /// The managers, newest list.
+    /// The latest known manager addresses.
     pub managers: Arc<Mutex<Vec<String>>>,
-    /// Fetches contents while there is a session.
+    /// Fetches secrets and configs while a session is open.
     pub contents: Contents,
-    /// Socket of the host's manager, where one may wait for a promotion.
+    /// Control socket of this host's manager daemon, which may be waiting for a promotion.
     pub manager_socket: std::path::PathBuf,
-    /// The leader's word that the certificate is to be renewed now.
+    /// Triggers an immediate certificate renewal, for example at the leader's request.
     pub renew: Arc<tokio::sync::Notify>,
-    /// What to show of the session.
+    /// Publishes the session's status.
     pub shown: watch::Sender<Shown>,
 }
 
-/// What to show of the session.
+/// The session's status, for display to operators.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Shown {
-    /// Address of the manager that holds the session; empty while there is none.
+    /// Address of the connected manager, or empty if there is no session.
     pub manager: String,
-    /// What is wrong or worth knowing.
+    /// The latest error, or the manager's warnings.
     pub message: String,
-    /// The node's epoch.
+    /// The node's epoch in the latest session.
     pub epoch: u64,
 }
 
-/// How a membership ended.
+/// Why the session loop exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ended {
-    /// The node was removed from the cluster: the manager's words.
+    /// The node was removed from the cluster. Holds the manager's message.
     Removed(String),
-    /// The agent is to stop.
+    /// The agent is stopping.
     Stopped,
 }
 
 /// Why one session ended.
 #[derive(Debug)]
 enum Over {
-    /// Another manager leads; empty when nobody does.
+    /// The manager is not the leader. Holds the leader's address, which is empty if there is no leader.
     Redirect(String),
-    /// It is lost: why.
+    /// The connection failed, timed out or closed. Holds the error message.
     Lost(String),
-    /// The call was refused.
+    /// The RPC returned an error status.
     Refused(Box<Status>),
-    /// The node was removed.
+    /// The node was removed from the cluster.
     Removed(String),
 }
 
 impl Link {
-    /// The managers in random order.
+    /// Returns the known managers in random order.
     fn candidates(&self) -> Vec<String> {
         let mut list = self
             .managers
@@ -149,7 +165,7 @@ impl Link {
     }
 }
 
-/// Keeps a session with the leader until the membership ends or `stop` says so.
+/// Maintains a session with the leader until the node is removed or `stop` becomes true.
 pub async fn run(link: Link, mut stop: watch::Receiver<bool>) -> Ended {
     let renewal = tokio::spawn(renewal::run(link.clone()));
     let (described_to, described) = watch::channel(None);
@@ -170,7 +186,7 @@ pub async fn run(link: Link, mut stop: watch::Receiver<bool>) -> Ended {
     ended
 }
 
-/// One session after the other. Ends with the words of the removal.
+/// Runs sessions one after another until the node is removed. Returns the manager's removal message.
 async fn sessions(link: &Link, beats: &heartbeat::Beats, described: &describe::Described) -> String {
     let (mut backoff, mut said) = (Backoff::new(), Said::default());
     let mut hint: Option<String> = None;
@@ -208,13 +224,14 @@ async fn sessions(link: &Link, beats: &heartbeat::Beats, described: &describe::D
     }
 }
 
-/// The manager of the previous session comes last. Its host may be dead, and a dial would take the whole connect timeout.
+/// Orders the addresses to dial: the hinted leader first, and the manager of the previous session last. That
+/// manager's host may be down, and dialling it would take the whole connect timeout.
 fn dial_order(leader: Option<String>, mut managers: Vec<String>, previous: Option<&String>) -> Vec<String> {
     managers.sort_by_key(|address| Some(address) == previous);
     leader.into_iter().chain(managers).collect()
 }
 
-/// What follows from the end of a session.
+/// The next step after a session has ended.
 enum After {
     Removed(String),
     Ask(String),
@@ -251,7 +268,7 @@ async fn after(link: &Link, said: &mut Said, address: &str, over: Over) -> After
     }
 }
 
-/// One session, and whether it was welcomed.
+/// Runs one session. Returns why it ended and whether the manager had accepted it.
 async fn session(
     link: &Link,
     beats: &heartbeat::Beats,

@@ -1,14 +1,14 @@
 //! Graceful stop of all tasks when the host shuts down.
 //!
-//! systemd sends the same SIGTERM for a restart of the agent and for a reboot. Tasks must survive the first and stop for
-//! the second, so the agent queries systemd's state. During a shutdown it then:
+//! systemd sends the same SIGTERM for an agent restart and for a reboot. Tasks must survive the first and
+//! stop for the second, so the agent queries systemd's state. During a shutdown, the agent:
 //!
 //! 1. reports the shutdown, and the leader marks the node down;
-//! 2. waits until its network view shows that, and then for requests in flight;
+//! 2. waits until its network view reflects that, and then for requests in flight;
 //! 3. stops all tasks in parallel, each with its own `pre_stop` hooks, stop signal and grace period.
 //!
-//! Every wait has a timeout, and step 2 is skipped without a session. The unit is ordered after the Engine, the network and
-//! the local manager, so systemd stops those only when the agent has exited.
+//! Every wait has a timeout, and step 2 is skipped without a session. The unit is ordered after the Engine,
+//! the network and the local manager, so systemd stops those only after the agent has exited.
 
 use std::time::Duration;
 
@@ -42,11 +42,11 @@ const EXTEND_USEC: u32 = 30_000_000;
 /// The work that remains before the host can shut down.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShutdownProgress {
-    /// The managers still route connections to a task of this node.
+    /// Whether the network view still routes connections to a task on this node.
     routed: bool,
-    /// A container is running, or an Engine call for a task is in progress.
+    /// Whether a container is running or an Engine call for a task is in progress.
     busy: bool,
-    /// The longest grace period of the assigned tasks.
+    /// The longest grace period of the assigned tasks, and at least the default.
     grace_ms: u64,
 }
 
@@ -69,7 +69,7 @@ impl ShutdownProgress {
     }
 }
 
-/// Whether systemd runs the agent and is powering off or rebooting the host.
+/// Returns whether the agent runs under systemd and the host is powering off or rebooting.
 pub(crate) async fn host_is_stopping() -> bool {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return false;
@@ -89,7 +89,7 @@ pub(crate) async fn host_is_stopping() -> bool {
     }
 }
 
-/// Takes the node's tasks out of traffic and stops them. `has_session` is whether a manager is connected.
+/// Drains traffic from the node's tasks and stops them. `has_session` is whether a manager is connected.
 pub(crate) async fn stop_tasks(agent: &AgentHandle, has_session: bool) {
     tokio::select! {
         () = drain_and_stop(agent, has_session) => {}

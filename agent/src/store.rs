@@ -1,5 +1,5 @@
-//! What an agent must still know after its restart: what was assigned, how far each task is, its epoch. No secret, and
-//! no credential, is ever in it.
+//! Persists the state that the agent needs after a restart: assignments, task records and the session epoch.
+//! The state file never contains secrets or credentials.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,40 +14,40 @@ use crate::assignments::Assignments;
 use crate::atomic_file;
 use crate::task::Record;
 
-/// The newest format that this program reads. A file's format is the lowest level that can hold its content, so an older agent
-/// opens the file exactly when it understands all of it.
+/// The newest format that this version reads. A file is written with the lowest level that can represent its
+/// content, so an older agent accepts the file exactly when it understands all of it.
 pub const FORMAT: u32 = level::CURRENT;
 const FILE: &str = "agent.state";
 
-/// Why the state could not be read or written.
+/// A failure to read or write the state file.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The file system said no.
+    /// A file system operation failed.
     #[error("{path}: {source}")]
     Io {
-        /// The file.
+        /// The state file.
         path: PathBuf,
-        /// Its words.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Written by a newer program.
+    /// The file was written in a newer format than this version supports.
     #[error("{path} has format {found}, this program knows up to {FORMAT}: upgrade it")]
     Newer {
-        /// The file.
+        /// The state file.
         path: PathBuf,
-        /// Its format.
+        /// The file's format version.
         found: u32,
     },
 }
 
-/// Everything that is kept.
+/// The agent's persisted state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Saved {
-    /// The set in force.
+    /// The current assignment set.
     pub assignments: Assignments,
-    /// How far each task is.
+    /// The state machine of each task.
     pub records: BTreeMap<TaskId, Record>,
-    /// Epoch of the last session.
+    /// The epoch of the last session.
     pub epoch: u64,
 }
 
@@ -67,7 +67,7 @@ struct Incoming {
     saved: Saved,
 }
 
-/// The one file.
+/// Reads and writes the agent's state file.
 #[derive(Debug, Clone)]
 pub struct Store {
     path: PathBuf,
@@ -75,7 +75,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// In the agent's data directory.
+    /// Creates a store for the state file in `data_dir`.
     #[must_use]
     pub fn new(data_dir: &Path) -> Self {
         Self {
@@ -84,7 +84,7 @@ impl Store {
         }
     }
 
-    /// A store that skips every write, for a benchmark with thousands of agents on one disk.
+    /// Creates a store that skips every write, for benchmarks with thousands of agents on one disk.
     #[must_use]
     pub fn in_memory(data_dir: &Path) -> Self {
         Self {
@@ -93,17 +93,19 @@ impl Store {
         }
     }
 
-    /// Another file in the same directory.
+    /// Returns the path of another file in the state file's directory.
     #[must_use]
     pub fn beside(&self, file: &str) -> PathBuf {
         self.path.with_file_name(file)
     }
 
-    /// Reads what was kept; empty where nothing was. A damaged file is put aside: containers are found by their labels and
-    /// ends are known to the managers, so that nothing is run twice for its loss.
+    /// Loads the state, or returns an empty state if the file does not exist.
+    ///
+    /// A corrupt file is renamed and treated as missing. No task runs twice as a result, because containers
+    /// are found by their labels and the managers know which tasks have ended.
     ///
     /// # Errors
-    /// When the file cannot be read or is of a newer format.
+    /// Fails if the file cannot be read or has a newer format.
     pub fn load(&self) -> Result<Saved, StoreError> {
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
@@ -133,10 +135,10 @@ impl Store {
         Ok(Saved::default())
     }
 
-    /// Writes everything, durably: it is all there or the former is.
+    /// Replaces the state file atomically and durably.
     ///
     /// # Errors
-    /// When the file system says no; the former content stays.
+    /// Fails on a file system error, which leaves the previous content in place.
     pub fn save(&self, saved: &Saved) -> Result<(), StoreError> {
         if !self.is_written {
             return Ok(());
@@ -153,10 +155,10 @@ impl Store {
         atomic_file::replace(&self.path, &bytes).map_err(|error| self.failed(error))
     }
 
-    /// Removes it: the node was removed or left.
+    /// Deletes the state file, if it exists, after the node has left or been removed.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails on a file system error.
     pub fn forget(&self) -> Result<(), StoreError> {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(self.failed(error)),

@@ -1,5 +1,5 @@
-//! What goes when no task needs it: secret and config files at once, networks of the cluster after a grace. It touches
-//! nothing without the cluster's label.
+//! Garbage collection of resources that no task needs. Secret and config files are removed immediately, and
+//! Engine networks after a grace period. Networks without the cluster's label are never touched.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,12 +12,12 @@ use shoal_proto::time::Timestamp;
 use crate::engine::{Engine, EngineError};
 use crate::secrets::SecretFiles;
 
-/// How long a network that no task is on stays.
+/// How long an unused network is kept.
 pub const NETWORK_GRACE_MS: u64 = 30_000;
-/// Time between two looks for such networks.
+/// Interval between scans for unused networks.
 const NETWORK_PERIOD_MS: u64 = 10_000;
 
-/// Removes what is left over.
+/// Removes unused secret files, config files and networks.
 pub struct Sweeper {
     engine: Arc<dyn Engine>,
     files: SecretFiles,
@@ -26,12 +26,12 @@ pub struct Sweeper {
     networks_at: Timestamp,
     unused_since: Arc<Mutex<BTreeMap<String, Timestamp>>>,
     grace_ms: u64,
-    /// No network of the cluster was left at the last look.
+    /// Whether the last scan found no network of the cluster.
     no_networks: Arc<AtomicBool>,
 }
 
 impl Sweeper {
-    /// A sweeper of one cluster's things.
+    /// Creates a sweeper for the resources of `cluster`.
     #[must_use]
     pub fn new(engine: Arc<dyn Engine>, files: SecretFiles, cluster: ClusterId) -> Self {
         let unused_since = Arc::default();
@@ -47,19 +47,20 @@ impl Sweeper {
         }
     }
 
-    /// From now on nothing has a grace: the membership ends.
+    /// Disables the grace period, for when the node leaves the cluster.
     pub fn hurry(&mut self) {
         self.grace_ms = 0;
         self.networks_at = Timestamp::ZERO;
     }
 
-    /// Whether nothing is left: no file and no network.
+    /// Returns whether all files and networks have been removed.
     #[must_use]
     pub fn is_done(&self) -> bool {
         self.wanted.as_ref().is_some_and(BTreeSet::is_empty) && self.no_networks.load(Ordering::Relaxed)
     }
 
-    /// Removes what these tasks and networks do not need.
+    /// Removes the files of tasks that are not in `tasks`. If a scan is due, also removes expired networks
+    /// that are not in `networks`, in the background.
     pub fn sweep(
         &mut self,
         tasks: &BTreeSet<TaskId>,
@@ -91,7 +92,8 @@ impl Sweeper {
             let unused: BTreeSet<String> = unused.map(|seen| seen.name).collect();
             for name in due(&unused_since, &unused, now, grace_ms) {
                 match engine.remove_network(&name).await {
-                    // Somebody attached a container by hand.
+                    // Not worth a warning: a manually attached container still uses the network, or the
+                    // Engine is unresponsive. The next scan retries.
                     Ok(()) | Err(EngineError::Conflict(_) | EngineError::Silent(_)) => {}
                     Err(EngineError::Refused(words)) if words.contains("active endpoints") => {}
                     Err(error) => tracing::warn!(name, %error, "unused network could not be removed"),
@@ -101,7 +103,7 @@ impl Sweeper {
     }
 }
 
-/// Unused networks whose grace is over.
+/// Updates `unused_since` and returns the unused networks with an expired grace period.
 fn due(
     unused_since: &Mutex<BTreeMap<String, Timestamp>>,
     unused: &BTreeSet<String>,

@@ -1,8 +1,26 @@
-//! The life of one task on this node: pure. From what is asked and what is seen follow the next state and at most one
-//! thing to do.
+//! The state machine of one task on this node.
 //!
-//! A task only moves forward. It ends by what its container did or by an explicit word, never because an assignment is
-//! absent or an Engine is silent.
+//! `Record::step` takes the desired state and the observed container, advances the task's status and returns
+//! at most one action. The executor runs the action as a job, and its outcome is fed back into the record.
+//! The state machine is pure: it performs no I/O and reads no clock.
+//!
+//! ```text
+//! Accepted -> Preparing -> Ready -> Starting -> Running -> Complete  (exit code 0)
+//!                 |                     |          |
+//!                 v                     +----------+-----> Failed
+//!             Rejected
+//!
+//! any non-terminal state -> Shutdown  (stopped by the managers)
+//! ```
+//!
+//! Invariants:
+//!
+//! - A task only moves forward, and a terminal state is final.
+//! - A task runs at most once. If its container disappears after the start, the task fails instead of being
+//!   recreated.
+//! - A task has at most one job in progress.
+//! - A task ends because of its own container or an explicit command, never because its assignment is missing
+//!   or the Engine is unresponsive.
 
 mod action;
 mod end;
@@ -21,106 +39,110 @@ pub use self::shutdown::ShutdownPhase;
 use crate::assignments::Assigned;
 use crate::engine::{ContainerState, EngineError, Observed};
 
-/// First wait before something is tried again with an Engine that did not answer.
+/// Base delay of the exponential backoff for retrying a job, for example while the Engine is unresponsive.
 pub const RETRY_FIRST_MS: u64 = 500;
-/// Longest such wait.
+/// Maximum retry delay.
 pub const RETRY_MAX_MS: u64 = 10_000;
-/// Starts that may miss something before the task failed.
+/// How often a start is retried when the container or its network is missing, before the task fails.
 const START_TRIES_MAX: u32 = 3;
 
-/// What the agent remembers of a task. Durable but for what is under way.
+/// The agent's state for one task. It is persisted, except for the job in progress and other transient
+/// fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Which.
+    /// The task id.
     pub task: TaskId,
-    /// Newest status; its version counts the changes made here.
+    /// The latest status. Its version counts the changes made on this node.
     pub status: TaskStatus,
-    /// Under which boot and which life of the Engine its container was last seen running.
+    /// The host boot and Engine instance under which the container was started or last seen running.
     pub started: Option<Started>,
-    /// Set once its container is being stopped.
+    /// Why the container is being stopped, once a stop has begun.
     pub ending: Option<Ending>,
-    /// How far the hooks after its start are.
+    /// Progress of the `post_start` hooks.
     #[serde(default)]
     pub post_start: PostStart,
-    /// What is under way.
+    /// The job in progress.
     #[serde(skip)]
     pub job: Option<Job>,
-    /// Tries in a row that the Engine did not answer.
+    /// Number of consecutive failed or deferred attempts, which determines the backoff.
     #[serde(skip)]
     pub tries: u32,
-    /// Nothing is tried before.
+    /// The earliest time for the next action.
     #[serde(skip)]
     pub not_before: Option<Timestamp>,
-    /// Something that does not end it and should be known while it runs.
+    /// A non-fatal problem to include in the status message, or empty.
     #[serde(skip)]
     pub warning: String,
-    /// Since when its container is seen killed by somebody.
+    /// When the container was first seen to have been killed with SIGKILL.
     #[serde(skip)]
     pub killed_since: Option<Timestamp>,
 }
 
-/// Where a container ran.
+/// The environment that a container ran in, used to detect host reboots and Engine restarts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Started {
-    /// Boot of the host.
+    /// The host's boot id.
     pub boot: String,
-    /// Life of the Engine.
+    /// The Engine instance id.
     pub instance: String,
 }
 
-/// How far the hooks after a start are.
+/// Progress of a task's `post_start` hooks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PostStart {
-    /// None has begun.
+    /// No hook has started.
     #[default]
     Waits,
-    /// They run, or did when the agent stopped: nobody knows how they ended then.
+    /// The hooks are running, or were running when the agent stopped. In the latter case their result is
+    /// unknown.
     Begun,
-    /// All have run, or there are none.
+    /// All hooks have finished, or the task has none.
     Done,
 }
 
 /// Why a container is being stopped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ending {
-    /// By the managers' word.
+    /// The managers requested the stop.
     Word,
-    /// Its health check failed: the last output.
+    /// The health check failed. Holds its last output.
     Unhealthy(String),
-    /// A hook after its start failed: which, and how.
+    /// A `post_start` hook failed. Holds the error message, which names the hook.
     Hook(String),
-    /// The agent stopped while they ran.
+    /// The agent stopped while the `post_start` hooks were running.
     Interrupted,
 }
 
-/// What is true of the node at this moment.
+/// Node-wide inputs to a reconcile pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct World {
-    /// The agent's time.
+    /// The agent's current time.
     pub now: Timestamp,
-    /// Boot of the host.
+    /// The host's boot id.
     pub boot: String,
-    /// Life of the Engine; none while it is silent or was not looked at yet.
+    /// An id that changes when an Engine restart stops its containers. `None` while the Engine is
+    /// unresponsive or has not been polled yet.
     pub instance: Option<String>,
 }
 
-/// What is wanted of a task.
+/// The desired state of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted<'a> {
-    /// As assigned; whether the task whose place it inherits is out of the way.
+    /// The task's assignment, and the state of the predecessor that must be gone before it starts.
     Assigned(&'a Assigned, Predecessor<'a>),
-    /// The managers said it is to go.
+    /// The managers have removed the task.
     Gone,
 }
 
-/// Whether a task's place is free.
+/// Whether another container blocks a task from starting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Predecessor<'a> {
-    /// There is none, or its container is gone.
+    /// The task has no predecessor, or the predecessor's container is gone.
     Gone,
-    /// Its container is still there.
+    /// The container of this predecessor task is still running or may yet run.
     Present(TaskId),
-    /// A container that is in no assignment runs with one of the task's volumes. This happens after a restore.
+    /// An unassigned container is running with one of the task's volumes. This happens after a cluster
+    /// restore.
     HoldsVolume {
         /// The container's name.
         container: &'a str,
@@ -130,7 +152,7 @@ pub enum Predecessor<'a> {
 }
 
 impl Record {
-    /// A task that was just heard of.
+    /// Creates the record of a new task, in the `Accepted` state.
     #[must_use]
     pub fn new(task: TaskId, now: Timestamp) -> Self {
         let mut record = Self {
@@ -149,7 +171,8 @@ impl Record {
         record
     }
 
-    /// A task the managers know more of than we do: one that ended is not run again, one that ran has run.
+    /// Creates a record from the status that the managers hold. A task that is past `Ready` keeps that status
+    /// and counts as started, so it is never run again.
     #[must_use]
     pub fn resume(task: TaskId, known: &TaskStatus, world: &World) -> Self {
         let mut record = Self::new(task, world.now);
@@ -167,7 +190,8 @@ impl Record {
         record
     }
 
-    /// Moves on to a state, or says something new in the same; never back.
+    /// Advances to `state`, or updates the message within the current state. Ignores a transition backwards
+    /// or out of a terminal state.
     fn go(&mut self, state: TaskState, message: &str, now: Timestamp) {
         let status = &mut self.status;
         if state < status.state || (status.state.is_terminal() && state != status.state) {
@@ -199,7 +223,7 @@ impl Record {
         self.go(state, &message, now);
     }
 
-    /// Takes in what came of a job.
+    /// Applies a job's outcome. Every outcome except a progress update completes the job.
     pub fn outcome(&mut self, outcome: Outcome, now: Timestamp) {
         match outcome {
             Outcome::Progress(words) => {
@@ -219,7 +243,7 @@ impl Record {
             }
             Outcome::Failed(error) => self.failed(&error, now),
             Outcome::Later(words) => {
-                // A start that was put off never ran, so the container may be created again.
+                // A deferred start never ran, so the container may be recreated.
                 if self.job == Some(Job::Start) {
                     self.started = None;
                 }
@@ -244,7 +268,8 @@ impl Record {
             return self.go(self.status.state, &words, now);
         }
         match self.job {
-            // The container or its network vanished under the start: what is seen next says which, within reason.
+            // The container or its network disappeared during the start. Retry a limited number of times; the
+            // next observation shows which of them is missing.
             Some(Job::Start) if matches!(error, EngineError::Missing(_)) && self.tries < START_TRIES_MAX => {
                 self.tries += 1;
                 self.not_before = Some(now + RETRY_FIRST_MS);
@@ -254,7 +279,7 @@ impl Record {
             Some(Job::Start) => self.end(TaskState::Failed, End::own(words), now),
             Some(Job::PostStart) => self.ending = Some(Ending::Hook(words)),
             _ => {
-                // A stop or a removal that was refused is tried again: the word still stands.
+                // Retry a rejected stop or removal, because the desired state has not changed.
                 self.tries += 1;
                 self.not_before = Some(now + RETRY_MAX_MS);
                 self.go(self.status.state, &words, now);
@@ -273,7 +298,8 @@ impl Record {
         self.go(self.status.state, &words, now);
     }
 
-    /// Decides what is next for the task.
+    /// Advances the state machine and returns the next action, if any. Makes no change while the Engine is
+    /// unresponsive.
     pub fn step(
         &mut self,
         wanted: Wanted<'_>,
@@ -283,7 +309,7 @@ impl Record {
         let instance = world.instance.as_deref()?;
         if self.job.is_some() {
             if let Some(seen) = container.filter(|_| self.job == Some(Job::PostStart)) {
-                // A container may fall ill while its hooks run.
+                // A container can become unhealthy while its hooks are running.
                 self.notice(wanted, seen, world, instance);
             }
             return self.while_busy(wanted);
@@ -335,7 +361,8 @@ impl Record {
         }
     }
 
-    /// Hooks run once: where nobody knows how far they came, another task does it all anew.
+    /// Starts the `post_start` hooks. If an agent restart interrupted them, their progress is unknown, so
+    /// this stops the task instead and its replacement runs them from the beginning.
     fn run_hooks(&mut self, container: &str) -> Action {
         let container = container.to_owned();
         if self.post_start == PostStart::Begun {
@@ -348,7 +375,7 @@ impl Record {
 
     fn without_container(&mut self, world: &World) -> Option<Action> {
         if let Some(started) = &self.started {
-            // A host that lost its Engine's state lost it by the reboot, not by hand.
+            // After a reboot, attribute the missing container to the reboot instead of a manual removal.
             let rebooted = started.boot != world.boot;
             let reason = if rebooted {
                 Reason::HostRebooted
@@ -370,7 +397,8 @@ impl Record {
         world: &World,
     ) -> Option<Action> {
         if self.status.state < TaskState::Ready {
-            // Made by an agent that did not live to say so: the rest of its preparation is repeated.
+            // The agent stopped after creating the container but before recording that. Repeat the
+            // preparation to complete it.
             self.go(TaskState::Preparing, "", world.now);
             return Some(Action::Prepare(self.task));
         }
@@ -391,7 +419,8 @@ impl Record {
             return None;
         }
         self.go(TaskState::Starting, "", world.now);
-        // From here on a missing container is one that ran: a task is never run twice.
+        // Record the start before it happens. From here on, a missing container fails the task, so the task
+        // never runs twice.
         let instance = world.instance.clone().unwrap_or_default();
         self.started = Some(Started {
             boot: world.boot.clone(),
@@ -421,7 +450,7 @@ impl Record {
         let seen = container.filter(|seen| seen.state != ContainerState::Removing)?;
         let history = assigned.is_some_and(|assigned| assigned.desired == DesiredState::Shutdown);
         if history && seen.state == ContainerState::Exited {
-            // It stays for its logs until the managers forget the task.
+            // Keep the exited container for its logs until the managers remove the task.
             return None;
         }
         Some(Action::Remove(self.task, seen.id.clone()))

@@ -1,4 +1,4 @@
-//! Small makers of ids, assignments and worlds for this crate's tests.
+//! Fixtures for this crate's unit tests: ids, assignments and a simulated node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,7 +81,7 @@ pub(crate) fn update(index: u64, tasks: Vec<Assigned>) -> Update {
     update
 }
 
-/// A node without a runtime: the pure parts over the fake Engine.
+/// A simulated node that runs the pure reconciler against the fake Engine, without an async runtime.
 pub(crate) struct Bench {
     pub(crate) local: Local,
     pub(crate) engine: FakeCore,
@@ -107,7 +107,7 @@ impl Bench {
         self.local.assignments.apply(update(index, tasks));
     }
 
-    /// Looks, decides and acts once.
+    /// Runs one reconcile pass, executes its actions and advances the clock by 100 ms.
     pub(crate) fn round(&mut self) -> Plan {
         if self.engine.instance().is_some() {
             self.local.containers = self.engine.containers();
@@ -132,7 +132,7 @@ impl Bench {
         plan
     }
 
-    /// Rounds until nothing is left to do, at most 50.
+    /// Reconciles until a pass returns no actions. Panics after 50 passes.
     pub(crate) fn settle(&mut self) -> Plan {
         for _ in 0..50 {
             let plan = self.round();

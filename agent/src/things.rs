@@ -1,5 +1,7 @@
-//! The countable things that this host lends to tasks, such as GPUs: what a file declares, and the NVIDIA cards that their
-//! driver names. Every look reads anew, so that a change needs no restart and ends no task.
+//! Generic resources, such as GPUs, that this host advertises and passes to containers. They come from a
+//! resources file and from the NVIDIA driver's list of GPUs.
+//!
+//! Both sources are read on every use, so a change needs no agent restart and stops no task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,77 +14,78 @@ use shoal_proto::generic::{self, InvalidThings, KINDS_MAX, Portion, Things, Wish
 use crate::assignments::Assigned;
 use crate::engine::{ContainerPlan, DeviceRequest};
 
-/// Where they are declared.
+/// Default path of the resources file.
 pub const FILE: &str = "/etc/shoal/resources";
 
-/// Where the NVIDIA driver has a folder for each card.
+/// The NVIDIA driver's directory, with one subdirectory per GPU.
 const NVIDIA: &str = "/proc/driver/nvidia/gpus";
 
-/// The kind of a graphics card.
+/// The resource kind of GPUs.
 const GPU: &str = "gpu";
 
-/// Where to look.
+/// The paths from which generic resources are discovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sources {
-    /// One line for each kind or thing; a file that is not there declares nothing.
+    /// The resources file, with one declaration per line. A missing file declares no resources.
     pub file: PathBuf,
-    /// A folder for each card.
+    /// The NVIDIA driver's directory, with one subdirectory per GPU.
     pub nvidia: PathBuf,
 }
 
-/// What the host lends.
+/// The generic resources of this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {
-    /// By kind.
+    /// The advertised resources, by kind.
     pub things: Things,
-    /// What a container gets with a thing: by kind and name, which is empty where things are only counted.
+    /// The devices and drivers of each resource, by kind and name. The name is empty for discrete resources,
+    /// which only have a count.
     handed: BTreeMap<(String, String), Vec<Handed>>,
 }
 
-/// What a container gets with a thing.
+/// How a resource is made available to a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Handed {
-    /// A device of the host.
+    /// A host device to map into the container.
     Device(Device),
-    /// Whatever this driver of the Engine does for the thing's name.
+    /// An Engine device driver, which receives the resource's name in a device request.
     Driver(String),
 }
 
-/// What the host lends cannot be told, or not be handed over.
+/// A failure to read the host's generic resources or to attach one to a container.
 #[derive(Debug, thiserror::Error)]
 pub enum ThingsError {
-    /// The file cannot be read.
+    /// The resources file cannot be read.
     #[error("{path} cannot be read")]
     Unreadable {
-        /// The file.
+        /// The resources file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A line of the file.
+    /// A line of the resources file is invalid.
     #[error("{path}:{line}: {why}")]
     Line {
-        /// The file.
+        /// The resources file.
         path: PathBuf,
-        /// Counted from one.
+        /// The line number, starting at 1.
         line: usize,
-        /// What is wrong, and what would be right.
+        /// The problem and the expected form.
         why: String,
     },
-    /// It was lent when the task was placed.
+    /// A resource that was allocated to the task no longer exists on this host.
     #[error("this host has no {kind} {name} any more: see {path}")]
     Gone {
-        /// Its kind.
+        /// The resource's kind.
         kind: String,
-        /// Its name.
+        /// The resource's name.
         name: String,
-        /// Where it was declared.
+        /// The resources file.
         path: PathBuf,
     },
 }
 
 impl Sources {
-    /// This file, and the cards that the host's driver knows.
+    /// Uses `file` and the standard directory of the NVIDIA driver.
     #[must_use]
     pub fn of_host(file: PathBuf) -> Self {
         Self {
@@ -91,10 +94,10 @@ impl Sources {
         }
     }
 
-    /// What there is now. GPUs that the file declares stand for all GPUs.
+    /// Reads the current inventory. NVIDIA GPUs are discovered only if the file declares no GPUs.
     ///
     /// # Errors
-    /// When the file cannot be read or understood.
+    /// Fails if the file cannot be read or parsed.
     pub fn read(&self) -> Result<Inventory, ThingsError> {
         let path = &self.file;
         let text = match fs::read_to_string(path) {
@@ -119,10 +122,10 @@ impl Sources {
         Ok(found)
     }
 
-    /// The container with all that the task was given.
+    /// Adds the devices and device requests of the task's allocated resources to `plan`.
     ///
     /// # Errors
-    /// When a thing is not there any more.
+    /// Fails if an allocated resource no longer exists, or if the inventory cannot be read.
     pub fn hand_over(&self, to: &Assigned, mut plan: ContainerPlan) -> Result<ContainerPlan, ThingsError> {
         if to.given.is_empty() {
             return Ok(plan);
@@ -144,7 +147,8 @@ impl Sources {
     }
 }
 
-/// What a container sees of what its task was given, as Swarm's do: `DOCKER_RESOURCE_GPU=GPU-1,GPU-2`.
+/// Returns the environment variables that describe a task's allocated resources, in Swarm's format:
+/// `DOCKER_RESOURCE_GPU=GPU-1,GPU-2`.
 pub fn variables(given: &Things) -> impl Iterator<Item = String> {
     given
         .iter()
@@ -154,13 +158,19 @@ pub fn variables(given: &Things) -> impl Iterator<Item = String> {
 fn names_of(portion: &Portion) -> Vec<String> {
     match portion {
         Portion::Named(names) => names.clone(),
-        // They are all alike.
+        // Discrete resources are interchangeable and share one unnamed entry.
         Portion::Count(_) => vec![String::new()],
     }
 }
 
 impl Inventory {
-    /// `gpu=GPU-1 /dev/nvidia0 /dev/nvidiactl`, `gpu=GPU-2 driver=nvidia`, `licence=4`; `#` begins a comment.
+    /// Parses one line of the resources file and adds its resources. `#` starts a comment.
+    ///
+    /// ```text
+    /// gpu=GPU-1 /dev/nvidia0 /dev/nvidiactl
+    /// gpu=GPU-2 driver=nvidia
+    /// licence=4
+    /// ```
     fn declare(&mut self, line: &str) -> Result<(), String> {
         let line = line.split('#').next().unwrap_or_default();
         let mut words = line.split_whitespace();
@@ -191,7 +201,7 @@ impl Inventory {
             all.check(&kind).map_err(|error| error.to_string())?;
             self.things.insert(kind, all);
         }
-        // Managers would not take more, nor anything else that this host says of itself.
+        // With more kinds, the managers would reject the entire node description.
         if self.things.len() > KINDS_MAX {
             return Err(format!("more than {KINDS_MAX} kinds are not taken"));
         }
@@ -246,7 +256,7 @@ impl Handed {
     fn add_to(&self, plan: &mut ContainerPlan, (kind, name): (&str, &str), wish: Option<&Wish>) {
         let driver = match self {
             Self::Device(device) => {
-                // Two cards may share a device that controls both.
+                // Two GPUs can share a control device.
                 if !plan.spec.devices.contains(device) {
                     plan.spec.devices.push(device.clone());
                 }
@@ -272,7 +282,7 @@ impl Handed {
     }
 }
 
-/// The cards' own names, in the order of their places on the bus: that of `nvidia-smi`.
+/// Returns the UUIDs of the NVIDIA GPUs in PCI bus order, which is the order of `nvidia-smi`.
 fn nvidia_cards(folder: &Path) -> Vec<String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut cards: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
@@ -283,7 +293,7 @@ fn nvidia_cards(folder: &Path) -> Vec<String> {
             .lines()
             .find_map(|line| line.strip_prefix("GPU UUID:"))?
             .trim();
-        // Before the driver has woken a card, it shows question marks.
+        // The driver shows question marks until it has initialised the GPU.
         (!name.is_empty() && !name.contains('?')).then(|| name.to_owned())
     };
     cards.iter().filter_map(name).collect()

@@ -1,4 +1,4 @@
-//! What a host lends, as its file says, and what a container gets of it.
+//! Tests of parsing the resources file and attaching generic resources to containers.
 
 use std::fs;
 use std::path::Path;

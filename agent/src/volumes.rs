@@ -1,5 +1,12 @@
-//! What operators do with the volumes of this node: look at them, remove one, save one, bring one back. The data is never
-//! touched while a container may use it, unless that was said.
+//! Operator commands on this node's volumes: list, remove, back up and restore.
+//!
+//! A backup is a gzipped tar archive followed by a checksum. It is streamed, and the checksum is sent last,
+//! so an interrupted backup cannot pass for a complete one. A restore unpacks into a staging volume and swaps
+//! it with the target once the checksum is verified. The Engine reaches the files through temporary helper
+//! containers. `sweep` removes the helper containers and staging volumes that a crashed agent leaves behind.
+//!
+//! A volume is never modified or removed while a container may use it. It is backed up while a container
+//! writes to it only if the operator passes `--live`.
 
 mod hook;
 mod pack;
@@ -21,84 +28,84 @@ use crate::engine::{
 pub use hook::Hooks;
 pub use restore::{Incoming, Replace, restore};
 
-/// Time for counting what all volumes take on the disk.
+/// Time limit for measuring the disk usage of all volumes.
 const SIZES_WITHIN: Duration = Duration::from_secs(3);
-/// Pause before an Engine that does not answer is asked again for what an earlier agent left.
+/// Delay before the cleanup is retried while the Engine is unresponsive.
 const SWEEP_AGAIN: Duration = Duration::from_secs(10);
 
-/// Why nothing was done, or not all.
+/// A failed volume operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeError {
-    /// It is not there.
+    /// The volume does not exist on this node.
     #[error("there is no volume {0} on this node")]
     Missing(String),
-    /// A container has it.
+    /// A container uses the volume.
     #[error("volume {volume} is in use: {by}")]
     InUse {
-        /// The volume.
+        /// The volume's name.
         volume: String,
-        /// Who, and what to do.
+        /// A description of the container, and the remedy.
         by: String,
     },
-    /// It has data.
+    /// The restore target holds data, and replacing it was not allowed.
     #[error(
         "volume {0} is not empty: --replace puts the backup in the place of what it holds, which is then gone"
     )]
     NotEmpty(String),
-    /// Its files are not in a folder of its own.
+    /// The volume is not a plain local directory, so a restore cannot swap its content atomically.
     #[error(
         "volume {0} is mounted from elsewhere by its driver or its options, where a backup cannot take the place of what \
          is there at one moment: unpack it by hand with tar -xzf"
     )]
     Elsewhere(String),
-    /// There is nowhere to run the commands of a backup.
+    /// No running task uses the volume, so the backup hooks have no container to run in.
     #[error(
         "no running task of the cluster uses volume {0} on this node, in which --before and --after could run"
     )]
     NoTask(String),
-    /// A command of a backup failed.
+    /// A backup hook failed.
     #[error("`{command}` ended with {code}: {said}")]
     Hook {
-        /// As it was given.
+        /// The command as the operator gave it.
         command: String,
-        /// Its exit code.
+        /// The command's exit code.
         code: i64,
-        /// Its last output.
+        /// The end of the command's output.
         said: String,
     },
-    /// The backup is not whole.
+    /// The backup is truncated or corrupt.
     #[error("what arrived is no backup: {0}")]
     Broken(#[from] shoal_proto::backup::Broken),
-    /// Nobody takes the bytes, or nobody sends them.
+    /// The client stopped sending or receiving.
     #[error("the transfer was cut off")]
     CutOff,
-    /// The Engine's words.
+    /// An Engine call failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
-/// Whether it is counted what volumes take on the disk.
+/// Whether a listing measures the volumes' disk usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sizes {
-    /// As far as there is time.
+    /// Measure as many volumes as the time limit allows.
     Count,
-    /// Not asked for.
+    /// Do not measure.
     Leave,
 }
 
-/// Whether data is saved that may change meanwhile.
+/// Whether a volume may be backed up while a container can write to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Live {
-    /// Whoever asks knows.
+    /// The operator accepts a possibly inconsistent backup.
     Allowed,
-    /// Never.
+    /// The backup fails if a container can write to the volume.
     Refused,
 }
 
-/// All volumes but those that are being filled, each with its size where it is known.
+/// Lists all volumes except staging volumes, each with its size in bytes if it was measured.
 ///
 /// # Errors
-/// When the Engine does not answer.
+/// Fails if the Engine cannot list its volumes.
 pub async fn look(
     engine: &dyn Engine,
     cluster: ClusterId,
@@ -114,7 +121,7 @@ pub async fn look(
     Ok(found.into_iter().zip(counted).collect())
 }
 
-/// Whether it is being filled, or was, and has no name of its own.
+/// Returns whether this is a staging volume of a running or interrupted restore in this cluster.
 fn is_staged(volume: &VolumeSeen, cluster: ClusterId) -> bool {
     let labels = &volume.plan.labels;
     labels.contains_key(LABEL_STAGED) && labels.get(LABEL_CLUSTER).is_some_and(|of| cluster.text() == **of)
@@ -144,10 +151,11 @@ fn in_use(volume: &VolumeSeen, user: &VolumeUser, way_out: &str) -> VolumeError 
     }
 }
 
-/// Removes a volume with its data; fine when it is gone. Remains of ended tasks that have it go, too.
+/// Removes a volume and its data, along with the cluster's exited containers that mount it. Succeeds if the
+/// volume does not exist.
 ///
 /// # Errors
-/// When something uses it.
+/// Fails if a container that has not exited, or any container from outside the cluster, uses the volume.
 pub async fn remove(engine: &dyn Engine, cluster: ClusterId, name: &str) -> Result<(), VolumeError> {
     let Some(volume) = find(engine, cluster, name).await? else {
         return Ok(());
@@ -162,11 +170,11 @@ pub async fn remove(engine: &dyn Engine, cluster: ClusterId, name: &str) -> Resu
     Ok(engine.remove_volume(name).await?)
 }
 
-/// Sends all files of a volume, as a backup that ends with its checksum.
+/// Streams a backup of a volume to `out`, ending with its checksum.
 ///
 /// # Errors
-/// When it is not there, when somebody may change it meanwhile, or when it cannot be read to its end. What was sent by then
-/// lacks the end by which a backup is known.
+/// Fails if the volume does not exist, has a writer that `live` does not allow, or cannot be read completely.
+/// The data sent until then lacks the trailer that marks a valid backup.
 pub async fn save(
     engine: &dyn Engine,
     cluster: ClusterId,
@@ -181,7 +189,7 @@ pub async fn save(
             out.send(packed).await.map_err(|_| VolumeError::CutOff)?;
         }
     }
-    // A task may have begun in the middle.
+    // Check again, because a task may have started during the backup.
     unchanged(engine, cluster, (name, live)).await?;
     for packed in pack.end() {
         out.send(packed).await.map_err(|_| VolumeError::CutOff)?;
@@ -189,11 +197,14 @@ pub async fn save(
     Ok(())
 }
 
-/// The same, with commands around it that run in the task that uses the volume. What `before` began, `after` ends, whatever
-/// became of the backup, so this is to run to its end even when nobody takes the files any more: `before` then ends at once.
+/// Like [`save`], but runs the `before` and `after` hooks in the task that uses the volume.
+///
+/// `after` undoes `before`, so it runs whether or not the backup succeeds. The caller must therefore poll
+/// this future to completion even if the receiver of `out` is dropped. In that case a running `before` hook
+/// is terminated immediately.
 ///
 /// # Errors
-/// As [`save`], and when a command fails.
+/// Fails like [`save`], or if a hook fails.
 pub async fn save_between(
     engine: &Arc<dyn Engine>,
     cluster: ClusterId,
@@ -234,7 +245,8 @@ async fn unchanged(
     }
 }
 
-/// Removes what an earlier agent left in the middle of a backup or a restore, once the Engine answers.
+/// Removes the helper containers and staging volumes that a previous agent process left during a backup or
+/// restore. Retries until the Engine responds.
 pub async fn sweep(engine: &dyn Engine, cluster: ClusterId) {
     loop {
         match sweep_once(engine, cluster).await {

@@ -15,7 +15,7 @@ use crate::engine::{
 };
 use crate::testing::{IMAGE, assigned, cluster, facts};
 
-/// A task's container that has volume `db`.
+/// Returns the plan of a task container that mounts the volume `db`.
 fn user(n: u64) -> ContainerPlan {
     let mut task = assigned(n, DesiredState::Running);
     let template = std::sync::Arc::make_mut(&mut task.template);
@@ -85,7 +85,7 @@ fn unpacked(file: &[u8]) -> Vec<u8> {
     out
 }
 
-/// More than fits into one piece, and not to be packed well.
+/// Returns incompressible data that spans several chunks.
 fn files() -> Vec<u8> {
     let mut state = 1_u32;
     let mut next = || {
@@ -171,7 +171,7 @@ async fn a_command_before_a_backup_that_nobody_takes_any_more_is_ended_and_the_l
     };
     let (saved, ()) = tokio::join!(saving, leaving);
     assert_eq!(saved.expect("it ends"), Err(VolumeError::CutOff));
-    // The word to the Engine is on its way by itself.
+    // The hang-up is sent to the Engine from a background task.
     while engine.with(|core| !core.calls.contains(&"hang up x0".to_owned())) {
         tokio::task::yield_now().await;
     }
@@ -209,7 +209,7 @@ async fn a_volume_in_use_is_saved_only_when_told_and_never_removed_or_filled() {
         );
     }
     assert_eq!(engine.with(|core| core.files("db").unwrap().to_vec()), b"old");
-    // Remains of an ended task are no user.
+    // An exited task container does not block the removal.
     engine.stop(&container, 0).await.unwrap();
     remove(&engine, cluster(), "db").await.unwrap();
     assert!(engine.with(|core| core.files("db").is_none() && core.containers().is_empty()));

@@ -1,5 +1,6 @@
-//! Watches the Engine: its event stream, a list by label now and then, its life. It tells the loop what to look at;
-//! a missed event is healed by the next list.
+//! Watches the Engine and sends its observations to the agent loop. Follows the event stream, and
+//! periodically lists the cluster's containers and reads the Engine instance id. The next list makes up for
+//! any missed event.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,32 +11,32 @@ use tokio::sync::mpsc;
 
 use crate::engine::{Engine, EngineError, EngineEvent, Listed};
 
-/// Time between two lists while the event stream flows.
+/// Interval between container lists while the event stream is open.
 pub const LIST_PERIOD_MS: u64 = 10_000;
-/// Longest wait for a list.
+/// Timeout of a container list or a liveness check.
 const LOOK_TIMEOUT_MS: u64 = 5_000;
-/// Wait before an Engine that is silent is asked again.
+/// Delay before reconnecting to an unresponsive Engine.
 const RETRY_MS: u64 = 500;
 
-/// Something about the Engine.
+/// An observation of the Engine.
 #[derive(Debug)]
 pub enum Sight {
-    /// All containers with the cluster's label, and the Engine's present life.
+    /// All containers with the cluster's label, and the current Engine instance id.
     List(Vec<Listed>, String),
-    /// Something happened to one.
+    /// An event for one container.
     Event(EngineEvent),
-    /// It does not answer: its words.
+    /// The Engine is unresponsive. Holds the error message.
     Silent(String),
 }
 
-/// Watches until nobody listens any more.
+/// Watches the Engine until the receiver is dropped.
 pub async fn watch(engine: Arc<dyn Engine>, cluster: ClusterId, to: mpsc::UnboundedSender<Sight>) {
     while !to.is_closed() {
         let end = follow(engine.as_ref(), cluster, &to).await;
         let words = end
             .err()
             .map_or_else(|| "event stream ended".to_owned(), |error| error.to_string());
-        // An ended stream is no silence: the next list says which it is.
+        // A closed stream does not prove that the Engine is down, so probe it before reporting an outage.
         let alive = tokio::time::timeout(Duration::from_millis(LOOK_TIMEOUT_MS), engine.instance());
         let silent = match alive.await {
             Ok(Ok(_)) => None,
@@ -54,7 +55,7 @@ async fn follow(
     cluster: ClusterId,
     to: &mpsc::UnboundedSender<Sight>,
 ) -> Result<(), EngineError> {
-    // Subscribed before the first list, so that nothing falls between.
+    // Subscribe before the first list, so that no event is lost between the two.
     let mut events = engine.events(cluster).await?;
     let mut tick = tokio::time::interval(Duration::from_millis(LIST_PERIOD_MS));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -77,7 +78,8 @@ async fn follow(
     }
 }
 
-/// All containers, then the Engine's life: in this order, so that an end is never older than the life it is judged by.
+/// Lists the containers and then reads the Engine instance id. In this order, an exit caused by an Engine
+/// restart is never paired with the old instance id and blamed on the task.
 async fn look(engine: &dyn Engine, cluster: ClusterId) -> Result<(Vec<Listed>, String), EngineError> {
     let list = engine.list(cluster).await?;
     Ok((list, engine.instance().await?))

@@ -1,21 +1,21 @@
-//! How an agent that has lost its managers goes on trying: ever slower up to a bound, out of step with the others, and
-//! without filling the log. Pure: the caller waits and reads the clock.
+//! Reconnect backoff with jitter, and rate limiting for the log lines about failed attempts. Both are pure:
+//! the caller sleeps and reads the clock.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use shoal_proto::time::Timestamp;
 
-/// First wait after no manager took the session; doubled up to the longest, and never waited in full.
+/// Initial upper bound of the delay between rounds. It doubles after each round, up to `MAX_MS`.
 const FIRST_MS: u64 = 100;
-/// Longest wait: a manager that is back is found within so long.
+/// Maximum delay, which bounds how long a recovered manager goes unnoticed.
 const MAX_MS: u64 = 8_000;
-/// A failure that goes on is logged this often.
+/// Minimum interval between two log lines about the same failure.
 const SAY_AGAIN_MS: u64 = 60_000;
-/// Failures remembered; beyond them all are forgotten, and told anew.
+/// Maximum number of tracked failures. At the limit the table is cleared, so each failure is logged again.
 const REMEMBERED_MAX: usize = 64;
 
-/// The waits between rounds of tries.
+/// Exponential backoff between rounds of connection attempts.
 #[derive(Debug)]
 pub(super) struct Backoff(u64);
 
@@ -24,8 +24,8 @@ impl Backoff {
         Self(FIRST_MS)
     }
 
-    /// From where to where the next wait may be, milliseconds. Anywhere between: agents that lost the same manager do not
-    /// come back in step.
+    /// Returns the range of the next delay in milliseconds. The caller picks a random value from it, so that
+    /// agents that lost the same manager do not reconnect at the same time.
     pub(super) fn next_ms(&mut self) -> RangeInclusive<u64> {
         let most = self.0;
         self.0 = (most * 2).min(MAX_MS);
@@ -33,7 +33,7 @@ impl Backoff {
     }
 }
 
-/// What was logged of failures, and when.
+/// Rate limiter for log lines about failures, keyed by manager address and error message.
 #[derive(Debug, Default)]
 pub(super) struct Said(BTreeMap<(String, String), Repeats>);
 
@@ -44,7 +44,8 @@ struct Repeats {
 }
 
 impl Said {
-    /// Whether a failure is to be logged, with how often it came unlogged before.
+    /// Records a failure. If it should be logged, returns the number of occurrences suppressed since it was
+    /// last logged.
     pub(super) fn is_due(&mut self, address: &str, words: &str, now: Timestamp) -> Option<u64> {
         if self.0.len() >= REMEMBERED_MAX {
             self.0.clear();
@@ -63,7 +64,7 @@ impl Said {
         Some(std::mem::take(&mut repeats.unsaid))
     }
 
-    /// A session began: whatever fails after it is news.
+    /// Clears the history when a session starts, so that the next failure is logged immediately.
     pub(super) fn forget(&mut self) {
         self.0.clear();
     }
@@ -86,7 +87,7 @@ mod tests {
                 .all(|wait| *wait.end() <= MAX_MS && *wait.start() * 2 == *wait.end())
         );
         assert!(waits[7..].iter().all(|wait| *wait == (MAX_MS / 2..=MAX_MS)));
-        // A night without managers: one round in four to eight seconds, never none.
+        // Over 12 hours without a manager, the agent keeps retrying every four to eight seconds.
         let night_ms = 12 * 3_600_000;
         let rounds = (0..).scan(0, |slept, _| {
             *slept += *backoff.next_ms().start();

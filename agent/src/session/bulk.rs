@@ -1,6 +1,8 @@
-//! The second connection, opened when a manager asks for it: answers of registries and of the Engine. It never stands in
-//! the way of reports and heartbeats, and everything on it has a limit. A request that carries many bytes has one for
-//! itself.
+//! The bulk connection, which the agent opens at a manager's request to serve logs, exec, image, volume and
+//! diagnostic requests.
+//!
+//! It is separate from the session, so it never delays reports or heartbeats. Requests are multiplexed by id,
+//! and all queues are bounded. A request that transfers a lot of data gets a connection of its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,29 +23,29 @@ use crate::network::mended::Mended;
 use crate::network::port_taken;
 use crate::network::wireguard::Means;
 
-/// Pieces of answers on their way up; whoever has more waits.
+/// Capacity of the outgoing queue. Handlers wait while it is full.
 const UP_MAX: usize = 64;
-/// Requests answered at once; more of them wait for their turn.
+/// Maximum number of requests handled concurrently. Further requests wait.
 const ANSWERED_MAX: usize = 64;
-/// Requests that are answered or wait. A manager has fewer.
+/// Maximum number of running and waiting requests. The manager's own limit is lower.
 const REQUESTS_MAX: usize = 1_024;
-/// Pieces of input that wait for whoever takes them; then the connection holds the asker back.
+/// Capacity of a request's input queue. A full queue applies backpressure to the whole connection.
 const INPUT_MAX: usize = 4;
 
 pub(super) type Out = mpsc::Sender<wire::BulkUp>;
 
-/// What the asker says to a request that is under way.
+/// Input from the client to a running request.
 #[derive(Debug)]
 pub(super) enum Input {
-    /// Bytes.
+    /// A chunk of data.
     Piece(Vec<u8>),
-    /// No bytes follow.
+    /// End of input.
     End,
-    /// The terminal has another size.
+    /// The client's terminal was resized.
     Resize(wire::TerminalSize),
 }
 
-/// A request that is being answered; dropped, it is given up.
+/// A running or waiting request. Dropping it cancels the request.
 struct Job {
     running: AbortOnDropHandle<()>,
     input: mpsc::Sender<Input>,
@@ -69,12 +71,14 @@ async fn serve(link: &Link, address: &str, bulk_id: u64) -> Result<(), String> {
     });
     tokio::select! {
         taken = taking => taken,
-        // Also while a request holds back what comes down.
+        // Detects a closed connection even while a full input queue keeps the incoming stream from being
+        // read.
         () = out.closed() => Ok(()),
     }
 }
 
-/// Has `answer` answer what is asked until the connection ends; what is under way then is given up.
+/// Spawns `answer` for each incoming request and routes input to it. Cancels the unfinished requests when the
+/// stream ends.
 async fn take<A, F>(
     down: &mut (impl Stream<Item = Result<wire::BulkDown, tonic::Status>> + Unpin),
     out: &Out,
@@ -111,7 +115,7 @@ where
             }
         };
         if let Some(job) = jobs.get(&request) {
-            // A request that takes no more has ended, or is about to.
+            // The send fails only if the request has finished or is about to.
             job.input.send(input).await.ok();
         }
     }
@@ -119,7 +123,7 @@ where
 }
 
 async fn in_turn(turns: Arc<Semaphore>, answering: impl Future<Output = ()>) {
-    // There is always a next turn: nobody closes them.
+    // Acquiring cannot fail, because the semaphore is never closed.
     let _turn = turns.acquire_owned().await;
     answering.await;
 }
@@ -168,7 +172,7 @@ async fn answer(link: Link, out: Out, request: u64, what: bulk_down::Message, in
         | bulk_down::Message::Resize(_) => Ok(()),
     };
     let error = answered.err().unwrap_or_default();
-    // Nobody is left to be told when even this fails.
+    // If this send fails, the connection is closed and the error cannot be delivered.
     send(&out, Up::End(wire::BulkEnd { request, error })).await.ok();
 }
 
@@ -196,7 +200,7 @@ async fn resolve(
     .await
 }
 
-/// Fetches an image before a task asks for it; one that is there is left alone, as a task would leave it.
+/// Pulls an image before a task needs it. Skips an image that is already present, as a task would.
 async fn pull(link: &Link, asked: wire::ResolveImageOnNode) -> Result<(), String> {
     let said = |error: crate::engine::EngineError| error.to_string();
     if link.engine.image_present(&asked.image).await.map_err(said)? {
@@ -211,7 +215,8 @@ async fn pull(link: &Link, asked: wire::ResolveImageOnNode) -> Result<(), String
     pulled.map_err(said)
 }
 
-/// What of the host's files tasks would not find. One that cannot be looked at is not called missing.
+/// Reports which of the requested host paths do not exist. A path that cannot be checked is not reported as
+/// missing.
 async fn paths(out: &Out, request: u64, asked: wire::LookForPaths) -> Result<(), String> {
     let mut missing = Vec::new();
     for path in asked.paths {
@@ -222,7 +227,8 @@ async fn paths(out: &Out, request: u64, asked: wire::LookForPaths) -> Result<(),
     send(out, Up::Paths(wire::PathsSeen { request, missing })).await
 }
 
-/// Which ports something else has. To name it may take a while.
+/// Reports which of the requested ports are already in use. Identifying the owner can be slow, so this runs
+/// on a blocking thread.
 async fn ports(out: &Out, request: u64, asked: wire::LookForPorts) -> Result<(), String> {
     let ports = asked.ports.into_iter().map(IngressPort::try_from);
     let ports: Vec<_> = ports
@@ -233,7 +239,7 @@ async fn ports(out: &Out, request: u64, asked: wire::LookForPorts) -> Result<(),
     send(out, Up::Ports(wire::PortsSeen { request, taken })).await
 }
 
-/// What this node knows of the cluster's network.
+/// Reports this node's network diagnostics: probe results, problems, repairs and MTUs.
 async fn network(link: &Link, out: &Out, request: u64) -> Result<(), String> {
     let progress = link.agent.progress.borrow().clone();
     let probes = &link.agent.probes;
@@ -260,7 +266,7 @@ async fn network(link: &Link, out: &Out, request: u64) -> Result<(), String> {
     send(out, Up::Network(seen)).await
 }
 
-/// The container of a task, running or not.
+/// Finds the container of a task, running or not.
 pub(super) async fn container_of(link: &Link, task: TaskId) -> Result<Listed, String> {
     let listed = link.engine.list(link.facts.cluster).await;
     let mut listed = listed.map_err(|error| error.to_string())?.into_iter();
@@ -280,7 +286,7 @@ mod tests {
 
     use super::{ANSWERED_MAX, take};
 
-    /// An answer that is counted, and ends when it may.
+    /// A request handler that counts its start and then waits for a permit.
     async fn held((begun, may_end): (Arc<AtomicUsize>, Arc<Semaphore>)) {
         begun.fetch_add(1, Ordering::Relaxed);
         may_end.acquire().await.expect("it is open").forget();
@@ -295,7 +301,7 @@ mod tests {
                 message: Some(bulk_down::Message::Measure(true)),
             })
         });
-        // The connection stays open.
+        // Keep the stream open.
         let mut down = stream::iter(asked).chain(stream::pending());
         let (out, mut refused) = mpsc::channel(1);
         let (begun, may_end) = (Arc::new(AtomicUsize::new(0)), Arc::new(Semaphore::new(0)));

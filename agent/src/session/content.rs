@@ -1,4 +1,4 @@
-//! The bytes of secrets and configs, asked of the manager that holds the session. They are kept nowhere.
+//! Fetches the content of secrets and configs from the connected manager. The content is not cached.
 
 use std::sync::Arc;
 
@@ -12,14 +12,14 @@ use tonic::transport::Channel;
 
 use crate::executor::ContentSource;
 
-/// Fetches while there is a session. Cheap to clone.
+/// Fetches secrets and configs over the current session, and fails if there is none. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Contents {
     channel: Arc<watch::Sender<Option<Channel>>>,
 }
 
 impl Contents {
-    /// The session's channel, or that there is none.
+    /// Sets the current session's channel, or `None` when the session ends.
     pub(super) fn set(&self, channel: Option<Channel>) {
         self.channel.send_replace(channel);
     }

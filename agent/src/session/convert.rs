@@ -1,4 +1,5 @@
-//! Wire ↔ what this crate works with. What cannot be taken is an error that names it; nothing is dropped.
+//! Conversions between wire messages and the agent's domain types. An invalid field produces an error that
+//! names it and is never ignored.
 
 use std::fs;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use crate::network::dns::{self, RESOLV_CONF};
 use crate::network::mended::Mended;
 use crate::reporter::{EngineWord, Report};
 
-/// Billionths in one core.
+/// Nano-CPUs per core.
 const NANO_CPUS: u64 = 1_000_000_000;
 
 fn parse<T: std::str::FromStr>(text: &str, field: &str) -> Result<T, Invalid>
@@ -167,7 +168,7 @@ pub(super) fn up(report: Report, epoch: u64) -> wire::SessionUp {
             answering: true,
             ..Default::default()
         }),
-        // A manager of 0.1.0 reads this as an Engine that does not respond.
+        // A 0.1.0 manager interprets this as an unresponsive Engine.
         Report::Engine(EngineWord::HostShutdown) => Message::Engine(wire::EngineReport {
             answering: false,
             message: HOST_SHUTDOWN.to_owned(),
@@ -183,7 +184,7 @@ pub(super) fn up(report: Report, epoch: u64) -> wire::SessionUp {
     }
 }
 
-/// What the host is. Where the Engine is silent, what the host itself says stands in for it.
+/// Builds the node description. Values that are missing from the Engine's info are read from the host.
 pub(super) fn description(facts: &NodeFacts, machine: Option<Digest>, info: EngineInfo) -> NodeDescription {
     let cpus = if info.cpus > 0 { info.cpus } else { cores() };
     let memory_bytes = if info.memory_bytes > 0 {
@@ -193,7 +194,8 @@ pub(super) fn description(facts: &NodeFacts, machine: Option<Digest>, info: Engi
     };
     let or = |text: String, other: &str| if text.is_empty() { other.to_owned() } else { text };
     NodeDescription {
-        // Containers may run elsewhere than the agent's own idea of the host; the host's name is the host's.
+        // Always use the host's own name, because the Engine may run in a different environment from the
+        // agent.
         hostname: facts.hostname.clone(),
         os: or(info.os, &facts.os),
         arch: or(info.arch, &facts.arch),
@@ -228,7 +230,8 @@ pub(super) fn mended(mended: Mended) -> wire::Mended {
     }
 }
 
-/// None where the host's file cannot be read: then nobody is given anything of it, and nobody loses anything.
+/// Reads the generic resources to advertise. Returns `None` if the resources file cannot be read, so that the
+/// managers neither allocate these resources nor revoke existing allocations.
 fn lent(facts: &NodeFacts) -> Option<Things> {
     match facts.things.read() {
         Ok(inventory) => Some(inventory.things),

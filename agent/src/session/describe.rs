@@ -1,4 +1,5 @@
-//! What the host is, looked at now and then. A silent Engine must not hold up a session: what it said last stands.
+//! Periodically builds the node description. If the Engine is unresponsive, its last known info is reused, so
+//! that it cannot delay a session.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,24 +14,25 @@ use tokio::time::timeout;
 use super::{Link, convert};
 use crate::engine::EngineInfo;
 
-/// Time between two looks.
+/// Interval between polls.
 const PERIOD_MS: u64 = 10_000;
-/// Longest wait for the Engine's word.
+/// Timeout of the Engine's info request.
 const ENGINE_TIMEOUT_MS: u64 = 3_000;
-/// Longest wait for the word of this host's manager.
+/// Timeout of the status request to this host's manager.
 const MANAGER_TIMEOUT_MS: u64 = 1_000;
-/// Longest wait for a first description before a session.
+/// How long a new session waits for the first description.
 const FIRST_TIMEOUT_MS: u64 = 4_000;
 
-/// The number and the length of the network problems in a description. `shoal network doctor` shows all of them.
+/// Limits on the number and length of the network problems in a description. `shoal network doctor` shows all
+/// of them.
 const PROBLEMS_MAX: usize = 3;
 const PROBLEM_CHARS_MAX: usize = 300;
 
-/// With less than this, a disk counts as full.
+/// A disk counts as full below either of these limits.
 const FREE_BYTES_MIN: u64 = 8 << 20;
 const FREE_INODES_MIN: u64 = 100;
 
-/// The newest description; none before the first look.
+/// The latest node description, or `None` before the first poll.
 pub(super) type Described = watch::Receiver<Option<NodeDescription>>;
 
 pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) {
@@ -50,7 +52,8 @@ pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) 
             .unwrap_or(false);
         let key = sealed.borrow_and_update().key;
         now.tunnel_key = key;
-        // Only a problem that was there at the previous poll too is reported, because most are repaired at once.
+        // Report only problems that were also present at the previous poll, because most are repaired
+        // immediately.
         let previous = std::mem::replace(&mut outages, link.agent.progress.borrow().network.outages.clone());
         let lasting = outages
             .iter()
@@ -70,7 +73,7 @@ pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) 
             *known = Some(now);
             changed
         });
-        // A new key is told at once.
+        // Poll early if the WireGuard key changes, so that the managers receive it without delay.
         let pause = Duration::from_millis(PERIOD_MS);
         let other = sealed.wait_for(|told| told.key != key);
         if let Ok(Err(_)) = timeout(pause, other).await {
@@ -79,7 +82,7 @@ pub(super) async fn run(link: Link, to: watch::Sender<Option<NodeDescription>>) 
     }
 }
 
-/// Whether the file system of `path` has too little space or too few inodes to create a container.
+/// Returns whether the file system of `path` has too little space or too few inodes to create a container.
 fn is_full(path: &Path) -> bool {
     rustix::fs::statvfs(path).is_ok_and(|disk| {
         // The daemons run as root, which may also use the reserved blocks. Some file systems report no inodes at all.
@@ -95,7 +98,7 @@ fn first_line(text: &str) -> String {
         .collect()
 }
 
-/// Whether a manager without state waits on this host, so that the node can be promoted.
+/// Returns whether an uninitialised manager daemon is waiting on this host, which a promotion requires.
 async fn manager_waits(socket: &Path) -> bool {
     if !socket.exists() {
         return false;
@@ -106,7 +109,7 @@ async fn manager_waits(socket: &Path) -> bool {
     matches!(manager.status().await, Ok(said) if said.daemon == Kind::Manager.name() && said.state == Phase::Waiting.as_str())
 }
 
-/// The newest description, or what the host itself says when the first look takes too long.
+/// Returns the latest description. If the first poll takes too long, builds one without the Engine's info.
 pub(super) async fn newest(link: &Link, described: &mut Described) -> NodeDescription {
     let first = timeout(
         Duration::from_millis(FIRST_TIMEOUT_MS),

@@ -1,5 +1,6 @@
-//! Runs a command beside a task for an operator, through a pipe: input down, output up, its exit code last. When the pipe
-//! closes before that, the command is ended.
+//! Serves `shoal exec`: runs an operator's command in a task's container and streams its input and output
+//! over the bulk connection, followed by its exit code. An attached command is terminated if the connection
+//! closes first.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,14 +41,15 @@ pub(super) async fn run(
     carry_out(&link.engine, &container.id, &command, asker, input).await
 }
 
-/// Who hears of a request.
+/// The destination of the responses to one request.
 #[derive(Clone, Copy)]
 struct Asker<'a> {
     out: &'a Out,
     request: u64,
 }
 
-/// Runs the command until it has ended, or the asker is gone.
+/// Runs the command and relays its I/O until it exits or the client disconnects. A detached command is only
+/// started.
 async fn carry_out(
     engine: &Arc<dyn Engine>,
     container: &str,
@@ -73,7 +75,7 @@ async fn carry_out(
     send(asker.out, Up::CommandEnd(end)).await
 }
 
-/// Passes on what a command says, until it says no more.
+/// Forwards the command's output in chunks until the stream ends.
 async fn tell(
     Asker { out, request }: Asker<'_>,
     mut output: BoxStream<'static, EngineResult<Output>>,
@@ -92,7 +94,8 @@ async fn tell(
     Ok(())
 }
 
-/// Hands the command what it is to read, for as long as it runs.
+/// Forwards the client's input and terminal resizes to the command. Never returns; the caller drops the
+/// future when the output ends.
 async fn feed(
     engine: &dyn Engine,
     id: &str,
@@ -103,7 +106,7 @@ async fn feed(
         match (said, &mut stdin) {
             (Input::Piece(bytes), Some(to)) => {
                 if to.write_all(&bytes).await.is_err() {
-                    // It has closed its input, and may go on without.
+                    // The command closed its stdin but may keep running.
                     stdin = None;
                 }
             }

@@ -1,4 +1,4 @@
-//! Commands over the fake Engine, as the other end of a pipe sees them.
+//! Tests of exec against the fake Engine, from the client's side of the connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +56,7 @@ impl Asked {
         next.expect("an answer").and_then(|up| up.message)
     }
 
-    /// Waits until the Engine was asked for this.
+    /// Waits until the fake Engine has recorded the call `wanted`.
     async fn called(&self, wanted: &str) {
         let is_called = || {
             self.engine

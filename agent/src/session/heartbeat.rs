@@ -1,5 +1,5 @@
-//! Signs of life from a thread of their own, with a runtime and a connection of their own: nothing the agent does delays
-//! them. They also carry how far this node is, and go out at once when that moves.
+//! Sends heartbeats from a dedicated thread with its own runtime and connection, so that a busy agent cannot
+//! delay them. A heartbeat also carries the node's applied index, and is sent early when that index changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use tonic::transport::Channel;
 
 use crate::agent::Progress;
 
-/// Shortest time between two heartbeats, however fast the node moves on.
+/// Minimum interval between heartbeats, even if the applied index changes faster.
 const SPACING_MS: u64 = 20;
 /// Consecutive heartbeat errors that end the session. A single timeout ends it too.
 const MISSES_MAX: u32 = 2;
 
-/// The session to beat for.
+/// The session to send heartbeats for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Beat {
     pub(super) address: String,
@@ -26,14 +26,14 @@ pub(super) struct Beat {
     pub(super) period: Duration,
 }
 
-/// The way to the thread.
+/// Handle to the heartbeat thread.
 pub(super) struct Beats {
     beat: watch::Sender<Option<Beat>>,
     lost: Arc<watch::Sender<u64>>,
     words: Arc<std::sync::Mutex<String>>,
 }
 
-/// Hears that heartbeats of the session fail.
+/// Receives the reason when the session's heartbeats fail.
 pub(super) struct Lost {
     count: watch::Receiver<u64>,
     words: Arc<std::sync::Mutex<String>>,
@@ -68,7 +68,7 @@ impl Beats {
     }
 }
 
-/// Starts the thread; it ends when what is answered is dropped.
+/// Starts the heartbeat thread. It exits when the returned handle is dropped.
 pub(super) fn start(live: LiveCredentials, expect: Expect, progress: watch::Receiver<Progress>) -> Beats {
     let (beat, beats) = watch::channel(None);
     let lost = Arc::new(watch::Sender::new(0));
@@ -119,7 +119,7 @@ async fn run(
                 Err(_) => return,
             },
         };
-        // One word of loss is enough.
+        // If the channel is full, a failure notification is already pending.
         failed.try_send(why).ok();
         if beats.changed().await.is_err() {
             return;
@@ -127,7 +127,7 @@ async fn run(
     }
 }
 
-/// Beats until the session is lost; answers why.
+/// Sends heartbeats until the session is lost, and returns the reason.
 async fn keep_beating(
     live: &LiveCredentials,
     expect: Expect,
@@ -169,7 +169,7 @@ async fn keep_beating(
             }
             Ok(Ok(answer)) => {
                 misses = 0;
-                // The rule may change while the session goes on. An older manager says nothing: zero.
+                // The period can change during a session. Older managers leave the field zero.
                 if answer.heartbeat_period_ms > 0 {
                     period = Duration::from_millis(answer.heartbeat_period_ms);
                 }
@@ -186,12 +186,12 @@ async fn keep_beating(
     }
 }
 
-/// Until the next heartbeat is due, or the node has moved on.
+/// Waits until the next heartbeat is due or the applied index changes.
 async fn wait(period: Duration, applied_index: u64, progress: &mut watch::Receiver<Progress>) {
     tokio::time::sleep(Duration::from_millis(SPACING_MS)).await;
     let moved = progress.wait_for(|progress| progress.applied != applied_index);
     let rest = period.saturating_sub(Duration::from_millis(SPACING_MS));
-    // Without a loop to move on, the period alone counts.
+    // The agent loop has exited and dropped its sender, so wait out the period.
     if let Ok(Err(_)) = tokio::time::timeout(rest, moved).await {
         tokio::time::sleep(rest).await;
     }

@@ -1,4 +1,5 @@
-//! Images that an operator sends, as no registry has them.
+//! Bulk request handlers for images: loading an image that an operator uploads because it is in no registry,
+//! and inspecting a local image.
 
 use std::io;
 
@@ -10,10 +11,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::bulk::{Input, Out, send};
 use crate::engine::{Engine, EngineError};
 
-/// Pieces on their way between the connection and the Engine.
+/// Number of chunks buffered between the connection and the Engine.
 const PIECES_MAX: usize = 4;
 
-/// Gives the Engine an image. One that is there is not waited for: the request ends at once.
+/// Streams an uploaded image archive into the Engine. If the image is already present, completes immediately
+/// without reading the upload.
 pub(super) async fn load(
     engine: &dyn Engine,
     out: &Out,
@@ -42,7 +44,8 @@ pub(super) async fn load(
     }
 }
 
-/// Passes on what comes. An archive that is cut off ends with an error: the Engine must not take it for a whole one.
+/// Forwards the uploaded chunks. A truncated upload ends with an error, so that the Engine does not mistake
+/// it for a complete archive.
 async fn feed(mut input: mpsc::Receiver<Input>, to: mpsc::Sender<io::Result<bytes::Bytes>>) {
     loop {
         let piece = match input.recv().await {
@@ -90,7 +93,8 @@ mod tests {
     use crate::engine::fake::{FakeCore, FakeEngine};
     use crate::session::bulk::Input;
 
-    /// An archive of the fake Engine is the image's name. Without its end the connection is cut.
+    /// Uploads `pieces` as an archive, which for the fake Engine is just the image name. Omitting
+    /// `Input::End` simulates a dropped connection.
     async fn sent(engine: &FakeEngine, image: &str, pieces: Vec<Input>) -> Result<(), String> {
         let ((input, said), (out, _heard)) = (mpsc::channel(8), mpsc::channel(8));
         for piece in pieces {
@@ -120,7 +124,7 @@ mod tests {
         assert!(!engine.image_present("cut:1").await.unwrap());
         let other = sent(&engine, "web:1", vec![piece("api:1"), Input::End]).await;
         assert_eq!(other.unwrap_err(), "what was sent holds no image web:1");
-        // Nothing is taken of what is there.
+        // An image that is already present needs no upload.
         sent(&engine, "old:1", Vec::new()).await.unwrap();
     }
 }

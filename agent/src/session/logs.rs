@@ -1,4 +1,5 @@
-//! What containers of this node wrote, read for a manager: the lines of several tasks in one order, by time.
+//! Serves log requests: reads the container logs of several tasks on this node and merges their lines by
+//! timestamp.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -15,12 +16,14 @@ use super::bulk::{Out, send};
 use crate::clock;
 use crate::engine::{Engine, EngineResult, LogChunk, LogQuery};
 
-/// While new lines are waited for, a container that is silent for so long has told what it wrote before.
+/// When following logs, how long the merge waits for an idle container before assuming that it has no older
+/// lines left.
 const PATIENCE: Duration = Duration::from_millis(100);
-/// Longest line that is passed on in one piece.
+/// Maximum line length in bytes. Longer lines are split.
 const LINE_MAX: usize = 64 * 1_024;
 
-/// Tells the lines of these tasks, and which tasks' cannot be had. An error is about all of them.
+/// Streams the log lines of the requested tasks, with a notice for each task that has no readable log. An
+/// error fails the whole request.
 pub(super) async fn read(
     engine: &Arc<dyn Engine>,
     cluster: ClusterId,
@@ -56,7 +59,8 @@ fn missing(task: &str, why: &str) -> wire::LogLine {
     }
 }
 
-/// What is to be told of one container. An error means that the Engine does not answer: then it may later.
+/// Returns one container's log as timestamped messages. Yields an error only if the Engine is unresponsive,
+/// which a retry may fix. Other failures become a missing-output notice.
 fn told(
     engine: Arc<dyn Engine>,
     container: String,
@@ -85,7 +89,7 @@ fn told(
     lines.flatten_stream().map(say).boxed()
 }
 
-/// The lines of a container that are in time, and the newest of those where only so many are wanted.
+/// Reads a container's log lines within the requested time range, limited to the last `tail` lines if set.
 async fn written(
     engine: &dyn Engine,
     container: &str,
@@ -94,7 +98,8 @@ async fn written(
     let Some(tail) = options.tail.filter(|_| options.until_ns > 0) else {
         return in_time(engine, container, options).await;
     };
-    // The Engine counts from the end of the log, whatever the end in time: they are counted here, and then read again.
+    // The Engine applies `tail` to the end of the log, regardless of the `until` time. Count the lines in
+    // range first, then read them again and skip the older ones.
     let all = wire::LogOptions {
         tail: None,
         ..options
@@ -144,7 +149,7 @@ fn lines(
     lines.flat_map(stream::iter)
 }
 
-/// Puts pieces of output together to lines, for each of the two streams.
+/// Reassembles output chunks into lines, separately for stdout and stderr.
 #[derive(Default)]
 struct Lines {
     open: BTreeMap<bool, (u64, Vec<u8>)>,
@@ -155,7 +160,7 @@ struct Line {
     stderr: bool,
     time_ns: u64,
     bytes: Vec<u8>,
-    /// It was too long, and the next one of its stream is the rest of it.
+    /// Whether the line was split at `LINE_MAX` and continues in the next line of the same stream.
     goes_on: bool,
 }
 
@@ -184,7 +189,7 @@ impl Lines {
         out
     }
 
-    /// What ended without a line's end.
+    /// Returns the remaining output that has no trailing newline.
     fn rest(self) -> Vec<Line> {
         let left = self.open.into_iter().filter(|(_, (_, bytes))| !bytes.is_empty());
         left.map(|(stderr, (time_ns, bytes))| Line {

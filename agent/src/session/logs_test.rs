@@ -1,4 +1,4 @@
-//! Output of containers of the fake Engine, as a manager is told it.
+//! Tests of log requests against the fake Engine.
 
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ fn pieces_become_lines_per_stream() {
     assert_eq!(lines.rest(), vec![line(false, "rest")]);
 }
 
-/// Written in that second of 1970.
+/// Returns a stdout line with a timestamp `second` seconds after the epoch.
 fn at(second: u64, text: &str) -> LogChunk {
     LogChunk {
         time: format!("1970-01-01T00:00:{second:02}Z"),
@@ -56,7 +56,8 @@ fn at(second: u64, text: &str) -> LogChunk {
     }
 }
 
-/// What a manager that reads slowly is told of two tasks that wrote this, and of a third.
+/// Requests the logs of two tasks with the given output and of a third task that has no container. Reads
+/// through a channel of capacity one, like a slow manager, and returns the lines.
 async fn told_of(written: [Vec<LogChunk>; 2], options: wire::LogOptions) -> Vec<String> {
     let mut bench = Bench::new();
     bench.assign(vec![

@@ -1,5 +1,6 @@
-//! One session with one manager: a hello, then words down and reports up until it ends. Both ways move on their own, so
-//! that neither end waits for the other while the other waits for it.
+//! The stream of one session with one manager. Sends the hello, then receives commands and sends reports
+//! until the session ends. The two directions progress independently, so full buffers cannot deadlock the
+//! agent and the manager.
 
 use std::time::Duration;
 
@@ -18,12 +19,13 @@ use super::{Link, Over, bulk, convert, describe};
 use crate::agent::Word;
 use crate::clock;
 
-/// Messages on their way up.
+/// Capacity of the outgoing message queue.
 const UP_MAX: usize = 8;
-/// Longest wait for the manager's first word.
+/// Timeout for the manager's first message.
 const WELCOME_TIMEOUT_MS: u64 = 10_000;
 
-/// Speaks to a manager. A complete set may be larger than other answers.
+/// Creates a dispatcher client with a raised message size limit, because a complete assignment set can exceed
+/// the usual one.
 fn client(channel: Channel) -> DispatcherClient<Channel> {
     DispatcherClient::new(channel).max_decoding_message_size(SESSION_BYTES_MAX)
 }
@@ -57,7 +59,7 @@ impl<'a> Pump<'a> {
         }
     }
 
-    /// Whether the manager took the session.
+    /// Returns whether the manager accepted the session.
     pub(super) fn welcomed(&self) -> bool {
         self.welcomed
     }
@@ -120,9 +122,9 @@ impl<'a> Pump<'a> {
         let mut described = self.described.clone();
         let outbox = self.link.agent.outbox.clone();
         let mut lost = self.beats.lost();
-        // Whether there may be something to send.
+        // Whether there may be a message to send.
         let mut full = true;
-        // What the host is now, until there is room to say it.
+        // A changed node description that is waiting for space in the outgoing queue.
         let mut untold = None;
         loop {
             tokio::select! {
@@ -165,7 +167,7 @@ impl<'a> Pump<'a> {
         }
     }
 
-    /// Passes on what the manager said. Answers an end, where it is one.
+    /// Handles a message from the manager. Returns `Some` if the message ends the session.
     fn take(&mut self, message: Down) -> Option<Over> {
         match message {
             Down::Redirect(redirect) => return Some(Over::Redirect(redirect.leader)),
@@ -235,7 +237,7 @@ impl<'a> Pump<'a> {
     }
 }
 
-/// Hands a one-use token to the manager that waits on this host.
+/// Promotes this node by passing a single-use join token to the manager daemon that is waiting on this host.
 async fn hand_on(socket: std::path::PathBuf, promote: wire::Promote) {
     let joined = async {
         let mut manager = DaemonClient::connect(Kind::Manager, &socket)

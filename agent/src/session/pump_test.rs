@@ -1,4 +1,4 @@
-//! A manager that says one thing, and what of it an agent's session takes.
+//! Tests the session client against a stub dispatcher that sends a single message.
 
 use std::pin::Pin;
 
@@ -17,12 +17,12 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::client;
 
-/// More than what a view of a large cluster holds on one node.
+/// More endpoints than one node's view holds in a large cluster.
 const ENDPOINTS: u32 = 20_000;
 
 type Out<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Says this at the beginning of each session.
+/// A dispatcher that sends this message at the start of each session.
 struct Says(wire::SessionDown);
 
 #[tonic::async_trait]

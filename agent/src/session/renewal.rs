@@ -1,5 +1,5 @@
-//! Renews the certificate at half its life or when the roots change, with any manager that answers. The old one stays in
-//! use until then.
+//! Renews the node's certificate at half its lifetime or when the root CAs change, through any manager that
+//! responds. The old certificate stays in use until the renewal succeeds.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use shoal_proto::identity::renew;
 use super::Link;
 use crate::clock;
 
-/// The clock is looked at again after this, however far the renewal is: hosts sleep.
+/// Maximum sleep between checks of the wall clock, because the host may be suspended in the meantime.
 const LOOK_AGAIN_MS: u64 = 600_000;
-/// The first wait after a failure; doubled up to the longest.
+/// Initial retry delay. It doubles after each failure, up to `RETRY_LONGEST_MS`.
 const RETRY_FIRST_MS: u64 = 2_000;
 const RETRY_LONGEST_MS: u64 = 60_000;
 
@@ -23,12 +23,13 @@ pub(super) async fn run(link: Link) {
         let before = link.live.load().roots().digest();
         let mut retry_ms = RETRY_FIRST_MS;
         while !with_anybody(&link).await {
-            // All nodes are told of other roots at once, and the leader signs only so fast.
+            // Add jitter: a root rotation reaches all nodes at once, and the leader's signing rate is
+            // limited.
             tokio::time::sleep(Duration::from_millis(rand::random_range(retry_ms / 2..=retry_ms))).await;
             retry_ms = (retry_ms * 2).min(RETRY_LONGEST_MS);
         }
         if link.live.load().roots().digest() != before {
-            // The next renewal confirms that they are on the disk.
+            // Renew once more. That request confirms to the leader that the new roots are stored on disk.
             link.renew.notify_one();
         }
     }
@@ -49,7 +50,7 @@ async fn with_anybody(link: &Link) -> bool {
     false
 }
 
-/// Renews with this manager. Answers whether that worked.
+/// Renews the certificate through the manager at `address`. Returns whether it succeeded.
 pub(super) async fn now(link: &Link, address: &str) -> bool {
     let renewed = async {
         let channel = link.dial(address).await?;

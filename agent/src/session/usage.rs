@@ -15,18 +15,19 @@ use super::Link;
 use super::bulk::{Out, send};
 use crate::engine::{ContainerState, Engine, EngineResult, Listed};
 
-/// Concurrent requests to the Engine.
+/// Maximum number of concurrent requests to the Engine.
 const AT_ONCE_MAX: usize = 16;
-/// A container that takes longer is left out.
+/// Timeout of one container's stats request. A slower container is omitted.
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
-/// A scrape leaves out all tasks if the Engine takes longer. Prometheus times out after 10 s by default.
+/// Timeout of a metrics scrape, after which all tasks are omitted. Prometheus times out after 10 s by
+/// default.
 const SCRAPE_WAIT: Duration = Duration::from_secs(8);
 
 async fn measure_all(engine: &dyn Engine, cluster: ClusterId) -> EngineResult<Vec<(Listed, Usage)>> {
     let mut running = engine.list(cluster).await?;
     running.retain(|one| one.state == ContainerState::Running);
     let measured = futures::stream::iter(running).map(|one| async move {
-        // A container that ends meanwhile uses nothing more.
+        // Skip a container that has exited in the meantime.
         let usage = tokio::time::timeout(ANSWER_WAIT, engine.usage(&one.id)).await;
         Some((one, usage.ok()?.ok()?))
     });
@@ -45,7 +46,7 @@ pub(super) async fn measure(link: &Link, out: &Out, request: u64) -> Result<(), 
     send(out, Up::Usage(wire::NodeUsage { request, tasks })).await
 }
 
-/// Adds the usage of this node's tasks to `/metrics`, until `stop`.
+/// Adds the usage of this node's tasks to `/metrics` until `stop` is cancelled.
 pub fn export(link: &Link, stop: CancellationToken) -> impl Future<Output = ()> + use<> {
     let (engine, cluster) = (Arc::clone(&link.engine), link.facts.cluster);
     let collect = move || {
@@ -100,7 +101,7 @@ async fn metrics(engine: Arc<dyn Engine>, cluster: ClusterId) -> String {
     for (family, help, value) in FAMILIES {
         page.family(family, help);
         for (name, usage) in &tasks {
-            // A container is named SERVICE.SLOT.TASK.
+            // Container names have the form `SERVICE.SLOT.TASK`.
             let labels: Vec<_> = ["service", "slot", "task_id"]
                 .into_iter()
                 .zip(name.trim_start_matches('/').splitn(3, '.'))

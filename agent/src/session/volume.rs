@@ -1,4 +1,4 @@
-//! What managers ask about the volumes of this node: short questions over the second connection, backups through pipes.
+//! Bulk request handlers for this node's volumes: list and remove, and streamed backup and restore.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::bulk::{Input, Out, send};
 use crate::engine::{ContainerState, Maker, VolumeSeen, VolumeUser};
 use crate::volumes::{self, Hooks, Live, Replace, Sizes};
 
-/// Pieces of a backup on their way between the Engine and the connection.
+/// Number of backup chunks buffered between the Engine and the connection.
 const PIECES_MAX: usize = 4;
 
 pub(super) async fn look(
@@ -53,7 +53,8 @@ pub(super) async fn save(
     };
     let (to, mut pieces) = mpsc::channel(PIECES_MAX);
     let (engine, cluster) = (Arc::clone(&link.engine), link.facts.cluster);
-    // On its own, as its last command must run although whoever asked is gone. Without a taker it soon ends.
+    // Spawned so that the `after` hook runs even if the client disconnects. The backup itself stops soon
+    // after the receiver is dropped.
     let saving = tokio::spawn(async move {
         volumes::save_between(&engine, cluster, (&asked.name, live), &hooks, to).await
     });
@@ -89,7 +90,8 @@ pub(super) async fn fill(
     };
     let (to, incoming) = mpsc::channel(PIECES_MAX);
     let (engine, cluster) = (Arc::clone(&link.engine), link.facts.cluster);
-    // On its own, as it has to tidy up although whoever asked is gone: the pieces then end too early.
+    // Spawned so that cleanup runs even if the client disconnects. The restore then fails on the truncated
+    // input.
     let mut filling =
         tokio::spawn(
             async move { volumes::restore(&*engine, cluster, (&asked.name, replace), incoming).await },

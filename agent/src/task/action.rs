@@ -1,60 +1,61 @@
-//! What is done for a task, and what comes of it: values, carried out elsewhere.
+//! The actions that the task state machine requests, and their outcomes. Both are plain values; the executor
+//! performs the I/O.
 
 use shoal_proto::id::TaskId;
 
 use crate::engine::EngineError;
 
-/// Something under way for a task; at most one at a time.
+/// The kind of work in progress for a task. A task has at most one job at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Job {
-    /// Image, networks, volumes, files, container.
+    /// Pull the image and create the networks, volumes, files and container.
     Prepare,
     /// Start the container.
     Start,
-    /// Run the hooks that follow its start.
+    /// Run the `post_start` hooks.
     PostStart,
-    /// Lead connections elsewhere, stop it.
+    /// Drain the container's connections and stop it.
     Stop,
     /// Remove the container.
     Remove,
 }
 
-/// What came of a job.
+/// The result of a job, or a progress update from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// Container is made.
+    /// The container was created. Holds its id.
     Prepared(String),
-    /// It is done; what is seen next tells the rest.
+    /// The job succeeded. The next observation of the container determines the task's state.
     Done,
-    /// It was given up.
+    /// The job was cancelled.
     Cancelled,
-    /// It failed.
+    /// The job failed.
     Failed(EngineError),
-    /// A word on how far it is.
+    /// A progress message from a job that is still running.
     Progress(String),
-    /// Something it needs is not there yet; it is tried again.
+    /// A prerequisite is not available yet, and the job will be retried. Holds the status message.
     Later(String),
 }
 
-/// One thing to do for a task.
+/// An operation to perform for a task. The string in a variant is the container id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Bring it to where it could start.
+    /// Prepare the task until it is ready to start.
     Prepare(TaskId),
-    /// Give up preparing it, or the hooks after its start.
+    /// Cancel the task's preparation or its `post_start` hooks.
     Cancel(TaskId),
-    /// Start its container.
+    /// Start the container.
     Start(TaskId, String),
-    /// Run the hooks that follow its container's start.
+    /// Run the `post_start` hooks in the container.
     PostStart(TaskId, String),
-    /// Drain and stop its container.
+    /// Drain and stop the container.
     Stop(TaskId, String),
-    /// Remove its container.
+    /// Remove the container.
     Remove(TaskId, String),
 }
 
 impl Action {
-    /// What is under way once it is being carried out; none for a cancellation.
+    /// Returns the job that this action starts, or `None` for a cancellation.
     #[must_use]
     pub fn job(&self) -> Option<Job> {
         match self {
@@ -67,7 +68,7 @@ impl Action {
         }
     }
 
-    /// Whose.
+    /// Returns the task that this action applies to.
     #[must_use]
     pub fn task(&self) -> TaskId {
         match self {

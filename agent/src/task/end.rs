@@ -1,4 +1,4 @@
-//! How a task ended, and whose doing that was.
+//! Builds a task's terminal status: its exit code, its message and whether the task was at fault.
 
 use shoal_proto::limits::MESSAGE_BYTES_MAX;
 use shoal_proto::reason::Reason;
@@ -6,11 +6,11 @@ use shoal_proto::task::{Fault, TaskState};
 
 use crate::engine::Observed;
 
-/// What a process's exit code has on top of the signal that ended it.
+/// A process that is killed by a signal exits with this value plus the signal number.
 const SIGNAL_BASE: i64 = 128;
 const MIB: u64 = 1 << 20;
 
-/// How a task ended.
+/// The details of a task's terminal status.
 pub(super) struct End {
     pub(super) exit_code: Option<i64>,
     pub(super) fault: Fault,
@@ -19,7 +19,7 @@ pub(super) struct End {
 }
 
 impl End {
-    /// Nobody's fault in the task: somebody else's doing, with its reason.
+    /// Creates a termination with an external cause, for which the task is not at fault.
     pub(super) fn of_others(exit_code: Option<i64>, reason: Reason) -> Self {
         Self {
             exit_code,
@@ -47,7 +47,7 @@ impl End {
     }
 }
 
-/// The end of a container that nobody stopped.
+/// Returns the terminal state and details of a container that exited without being stopped by the agent.
 pub(super) fn own_end(seen: &Observed) -> (TaskState, End) {
     let code = seen.exit_code.unwrap_or(-1);
     if code == 0 && seen.error.is_empty() {
@@ -87,7 +87,7 @@ fn memory_words(seen: &Observed) -> String {
     }
 }
 
-/// Signals that end a process which does not handle them, as x86-64 and ARM number them.
+/// Returns the name of a common fatal signal, by its number on x86-64 and ARM.
 fn signal_name(number: u8) -> Option<&'static str> {
     Some(match number {
         1 => "SIGHUP",
@@ -106,7 +106,8 @@ fn signal_name(number: u8) -> Option<&'static str> {
     })
 }
 
-/// Other people's words may be long; a report's may not.
+/// Truncates a message to the size limit of a status report. Engine errors and command output can be of any
+/// length.
 pub(super) fn cut(words: &str) -> String {
     words[..words.floor_char_boundary(MESSAGE_BYTES_MAX)].to_owned()
 }

@@ -1,4 +1,4 @@
-//! What a container says of itself, whatever is wanted of its task.
+//! Updates a task's status from its observed container, independently of the desired state.
 
 use shoal_proto::container_id::ContainerId;
 use shoal_proto::reason::Reason;
@@ -10,13 +10,13 @@ use super::{Ending, PostStart, Record, Started, Wanted, World};
 use crate::assignments::Assigned;
 use crate::engine::{ContainerState, Health, Observed};
 
-/// Exit code of a process that was killed: 128 + SIGKILL.
+/// Exit code of a process that was killed with SIGKILL (128 + 9).
 const KILLED: i64 = 137;
-/// How long such an end is watched for the removal that may follow.
+/// How long to wait after such an exit for a removal that may follow.
 const KILL_PAUSE_MS: u64 = 300;
 
 impl Record {
-    /// What the container itself says, whatever is wanted.
+    /// Records the container's id, ports, health and exit in the task's status.
     pub(super) fn notice(&mut self, wanted: Wanted<'_>, seen: &Observed, world: &World, instance: &str) {
         if self.status.state.is_terminal() {
             return;
@@ -34,7 +34,7 @@ impl Record {
         }
     }
 
-    /// Whether hooks are to run before it counts as running.
+    /// Returns whether `post_start` hooks must still finish before the task counts as running.
     pub(super) fn has_hooks_left(&self, assigned: &Assigned) -> bool {
         self.post_start != PostStart::Done && !assigned.template.container.hooks.post_start.is_empty()
     }
@@ -114,7 +114,8 @@ impl Record {
         self.end(state, end, world.now);
     }
 
-    /// A removal by hand kills first: whoever was killed may be about to vanish, which is another story.
+    /// Returns whether to postpone classifying a SIGKILL exit. `docker rm -f` kills the container before
+    /// removing it, and a removal is not the task's fault.
     fn may_be_going(&mut self, seen: &Observed, now: Timestamp) -> bool {
         if seen.exit_code != Some(KILLED) || seen.oom_killed {
             return false;

@@ -1,4 +1,5 @@
-//! The task state machine while the host shuts down: nothing starts, and no exit counts against the restart policy.
+//! The task state machine during a host shutdown. No task starts, and no exit counts against the restart
+//! policy.
 
 use shoal_proto::node::HOST_SHUTDOWN;
 use shoal_proto::reason::Reason;

@@ -1,4 +1,5 @@
-//! Commands that run in the task that uses a volume, around its backup: a dump, or a word to hold still and to go on.
+//! Backup hooks: commands that run before and after a backup in the task that uses the volume, for example to
+//! dump a database or to pause and resume writes.
 
 use std::sync::Arc;
 
@@ -8,16 +9,16 @@ use shoal_proto::id::ClusterId;
 use super::{VolumeError, find};
 use crate::engine::{ContainerState, Engine, Maker, exec};
 
-/// What runs around a backup; empty: nothing.
+/// The shell commands to run around a backup. An empty command is skipped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hooks {
-    /// Before the files are read.
+    /// Runs before the files are read.
     pub before: String,
-    /// When they have been, or could not be.
+    /// Runs after the backup, even if it failed.
     pub after: String,
 }
 
-/// The container of the task in which the commands of a backup run.
+/// Returns the container of a running task that uses the volume, for the hooks to run in.
 pub(super) async fn container(
     engine: &dyn Engine,
     cluster: ClusterId,
@@ -31,7 +32,7 @@ pub(super) async fn container(
     Ok(user.container)
 }
 
-/// Runs a command by a shell, and waits for its end. Whoever waits no longer ends it.
+/// Runs a command with `sh -c` and waits for it to exit. Dropping the future terminates the command.
 pub(super) async fn run(engine: &Arc<dyn Engine>, container: &str, command: &str) -> Result<(), VolumeError> {
     if command.is_empty() {
         return Ok(());

@@ -1,5 +1,5 @@
-//! Packs an archive with gzip while it passes, and ends it with its checksum. Holds no more than one piece. The labels of the
-//! volume lie in the archive's first member, as its comment.
+//! Streaming gzip compression of a volume's tar archive, followed by a checksum trailer. Buffers at most one
+//! chunk. The volume's labels are stored as JSON in the comment of the first gzip member.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -9,18 +9,18 @@ use flate2::write::GzEncoder;
 use flate2::{Compression, GzBuilder};
 use shoal_proto::backup::Sum;
 
-/// Largest piece that is handed on; a message between agents and managers has room for it.
+/// Maximum size of an output chunk, which fits into one message between agent and manager.
 const PIECE_MAX: usize = 64 * 1_024;
-/// Packed bytes that are worth a piece of their own.
+/// Compressed bytes to buffer before emitting a chunk.
 const PIECE_MIN: usize = 32 * 1_024;
 
-/// An archive on its way.
+/// Compresses and checksums a backup as it is streamed.
 pub(super) struct Pack {
     packer: GzEncoder<Vec<u8>>,
     sum: Sum,
 }
 
-/// The labels of the volume that a backup was made of, from its first bytes; none where they cannot be read.
+/// Reads the volume's labels from the first bytes of a backup. Returns an empty map if they cannot be parsed.
 pub(super) fn labels(first: &[u8]) -> BTreeMap<String, String> {
     let unpacking = flate2::bufread::GzDecoder::new(first);
     let comment = unpacking.header().and_then(flate2::GzHeader::comment);
@@ -29,9 +29,10 @@ pub(super) fn labels(first: &[u8]) -> BTreeMap<String, String> {
         .unwrap_or_default()
 }
 
-/// Whether the archive's first entry is the folder `data`, as it is in the backup of an empty volume.
+/// Returns whether the archive's first entry is the `data` directory, as it is in the backup of an empty
+/// volume.
 pub(super) fn begins_with_data_folder(first: &[u8]) -> bool {
-    // The first block may be an extended header, which names the entry in the block after it.
+    // Read three tar blocks, because an extended header may precede the first entry.
     let mut start = Vec::new();
     flate2::bufread::GzDecoder::new(first)
         .take(1_536)
@@ -43,10 +44,10 @@ pub(super) fn begins_with_data_folder(first: &[u8]) -> bool {
 }
 
 impl Pack {
-    /// For the files of a volume with these labels.
+    /// Starts the backup of a volume with these labels.
     pub(super) fn new(labels: &BTreeMap<String, String>) -> Self {
         let text = serde_json::to_string(labels).expect("texts can be written");
-        // Twice as fast as the usual level, and a tenth larger.
+        // The fast level is twice as fast as the default, and its output is about 10% larger.
         let packer = GzBuilder::new()
             .comment(text)
             .write(Vec::new(), Compression::fast());
@@ -56,7 +57,7 @@ impl Pack {
         }
     }
 
-    /// Takes the next bytes; gives what is packed, if that is enough by now.
+    /// Compresses `bytes`. Returns the output chunks once enough output has accumulated.
     pub(super) fn add(&mut self, bytes: &[u8]) -> Vec<Bytes> {
         self.packer.write_all(bytes).expect("memory takes every byte");
         if self.packer.get_ref().len() < PIECE_MIN {
@@ -66,7 +67,7 @@ impl Pack {
         self.hand_on(packed)
     }
 
-    /// There are no more: the rest, and the checksum.
+    /// Finishes the backup. Returns the remaining chunks and the checksum trailer.
     pub(super) fn end(mut self) -> Vec<Bytes> {
         let packer = std::mem::replace(&mut self.packer, GzEncoder::new(Vec::new(), Compression::none()));
         let rest = packer.finish().expect("memory takes every byte");

@@ -1,5 +1,5 @@
-//! Brings a volume back from a backup. The files are unpacked beside it and checked, and take its place at one moment: no
-//! task ever sees half of them, and what was there stays until all is well.
+//! Restores a volume from a backup. The files are unpacked into a staging volume, verified and then swapped
+//! in atomically. A task never sees a partial restore, and the old data is kept until the swap has succeeded.
 
 use std::time::Duration;
 
@@ -13,28 +13,29 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{VolumeError, find, in_use, pack};
 use crate::engine::{Engine, EngineError, LABEL_CLUSTER, LABEL_STAGED, VolumePlan};
 
-/// The end of a backup arrives within this time after the Engine has read all that it wants.
+/// How long to wait for the rest of the backup after the Engine has unpacked the archive.
 const REST_WITHIN: Duration = Duration::from_secs(60);
-/// The same, where the Engine gave up: maybe because that was the end.
+/// How long to wait for the checksum result after the Engine has failed, in case a truncated backup caused
+/// the failure.
 const VERDICT_WITHIN: Duration = Duration::from_secs(2);
 
-/// What becomes of data that is there.
+/// Whether a restore may overwrite a volume that holds data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Replace {
-    /// It goes.
+    /// The existing data is deleted.
     Allowed,
-    /// It stays, and nothing is restored.
+    /// The restore fails, and the existing data is kept.
     Refused,
 }
 
-/// The pieces of a backup, in their order.
+/// The chunks of a backup, in order.
 pub type Incoming = mpsc::Receiver<Bytes>;
 
-/// Fills a volume with a backup; makes it where it is not there.
+/// Restores a backup into a volume, creating the volume if it does not exist.
 ///
 /// # Errors
-/// When something uses it, when it holds data that is not to go, or when the backup is not whole. The volume is then as it
-/// was.
+/// Fails if the volume is in use, holds data that may not be replaced, or if the backup is incomplete or
+/// corrupt. The volume is then unchanged.
 pub async fn restore(
     engine: &dyn Engine,
     cluster: ClusterId,
@@ -62,16 +63,17 @@ pub async fn restore(
         take_place(engine, cluster, (&plan, replace), &staged.name).await
     };
     let done = done.await;
-    // Whatever it holds now is not wanted: half of a backup, or what was there before.
+    // The staging volume holds either a partial restore or the replaced data. Neither is needed.
     let removed = engine.remove_volume(&staged.name).await;
     if let Err(error) = removed {
-        // No reason to say that the volume is not what it is. It goes when the agent starts again.
+        // A failed cleanup does not change the result of the restore. The next agent start removes the
+        // staging volume.
         tracing::warn!(volume = staged.name, %error, "what a restore has no use for is left");
     }
     done
 }
 
-/// Beside the volume, under a name that nobody else has.
+/// Returns the plan of a staging volume with a random name suffix, to avoid collisions.
 fn staged_plan(cluster: ClusterId, name: &str) -> VolumePlan {
     let labels = [
         (LABEL_CLUSTER.to_owned(), cluster.to_string()),
@@ -84,7 +86,7 @@ fn staged_plan(cluster: ClusterId, name: &str) -> VolumePlan {
     }
 }
 
-/// Whether the volume is not there, or may be changed as it was said.
+/// Checks that the volume does not exist or may be overwritten under the `replace` policy.
 async fn free(
     engine: &dyn Engine,
     cluster: ClusterId,
@@ -109,7 +111,7 @@ async fn free(
     Ok(())
 }
 
-/// Unpacks what arrives, and checks it.
+/// Unpacks the incoming backup into the staging volume and verifies its checksum.
 async fn fill(
     engine: &dyn Engine,
     cluster: ClusterId,
@@ -117,12 +119,14 @@ async fn fill(
     incoming: (Bytes, Incoming),
 ) -> Result<(), VolumeError> {
     let (verdict_to, verdict) = oneshot::channel();
-    // The Engine stops reading where the archive ends, so that the check has a way of its own.
+    // The Engine stops reading at the end of the tar archive, before the trailer, so the checksum is verified
+    // in a separate task.
     let (to_engine, for_engine) = mpsc::channel(1);
     let checking = tokio::spawn(check(incoming, to_engine, verdict_to));
     let archive = ReceiverStream::new(for_engine).map(Ok).boxed();
     let filled = engine.fill_volume(cluster, staged, archive).await;
-    // An archive that is cut off is the reason why the Engine cannot unpack it; a full disk is none to wait for the rest.
+    // If the Engine failed, wait only briefly. A truncated backup is the better error to report, but after an
+    // error such as a full disk the rest of the upload is useless.
     let rest = if filled.is_ok() {
         REST_WITHIN
     } else {
@@ -152,7 +156,7 @@ async fn check(
     let mut next = Some(first);
     while let Some(piece) = next {
         check.add(&piece);
-        // It may have read enough, or given up, which it says itself.
+        // The Engine may have finished reading or failed. It reports a failure itself.
         to_engine.send(piece).await.ok();
         next = incoming.recv().await;
     }
@@ -160,14 +164,15 @@ async fn check(
     verdict.send(check.end().map_err(Into::into)).ok();
 }
 
-/// Puts the files that were unpacked in the place of the volume's own.
+/// Swaps the content of the staging volume and the target volume.
 async fn take_place(
     engine: &dyn Engine,
     cluster: ClusterId,
     (plan, replace): (&VolumePlan, Replace),
     staged: &str,
 ) -> Result<(), VolumeError> {
-    // It took a while: a task may use the volume by now, or somebody filled it.
+    // Check again: during the unpacking, a task may have started using the volume or data may have been
+    // written to it.
     free(engine, cluster, (&plan.name, replace)).await?;
     engine.ensure_volume(plan).await?;
     let exchanged = engine.exchange_volumes(cluster, &plan.name, staged).await;

@@ -1,4 +1,4 @@
-//! What folders take on the disk. Counting stops when time is up: a volume may hold millions of files.
+//! Measures the disk usage of directories within a time limit, because a volume may hold millions of files.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt as _;
@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 /// Unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
-/// Bytes of each folder, in their order; none where there is no folder or was no time.
+/// Returns the disk usage of each directory in bytes, in order. An entry is `None` if no path was given, the
+/// directory could not be read or the time ran out.
 pub(super) async fn on_disk(folders: Vec<Option<PathBuf>>, within: Duration) -> Vec<Option<u64>> {
     let known = folders.len();
     let until = Instant::now() + within;
@@ -22,7 +23,7 @@ pub(super) async fn on_disk(folders: Vec<Option<PathBuf>>, within: Duration) -> 
 
 fn bytes_in(folder: &Path, until: Instant) -> Option<u64> {
     let mut bytes = 0;
-    // A file with several names is there once.
+    // Count a file with several hard links only once.
     let mut linked = BTreeSet::new();
     let mut open = vec![folder.to_owned()];
     while let Some(folder) = open.pop() {
@@ -31,7 +32,7 @@ fn bytes_in(folder: &Path, until: Instant) -> Option<u64> {
                 return None;
             }
             let entry = entry.ok()?;
-            // What goes meanwhile takes nothing.
+            // Skip a file that was deleted during the walk.
             let Ok(about) = entry.metadata() else { continue };
             if about.nlink() > 1 && !about.is_dir() && !linked.insert(about.ino()) {
                 continue;

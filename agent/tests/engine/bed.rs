@@ -1,4 +1,5 @@
-//! A private Docker Engine for tests, and a container's whole life in one call. It needs root and `dockerd`.
+//! Test bed with a private Docker Engine, and helpers that run a container to completion. Requires root and
+//! `dockerd`.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -20,7 +21,7 @@ use shoal_proto::task::{DesiredState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
 pub(crate) const IMAGE: &str = "shoal-test/busybox:1";
-/// Longest wait for anything in these tests.
+/// Timeout of every wait in these tests.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) struct Bed {
@@ -30,7 +31,7 @@ pub(crate) struct Bed {
     _launcher: Mutex<Child>,
 }
 
-/// The Engine that tests share; it goes when their process does.
+/// Returns the Engine that the tests share. It shuts down when the test process exits.
 pub(crate) fn shared() -> &'static Bed {
     static BED: OnceLock<Bed> = OnceLock::new();
     BED.get_or_init(|| Bed::new(&[]))
@@ -163,7 +164,8 @@ impl Bed {
         ]);
     }
 
-    /// Makes, starts and awaits a container; answers it and what it wrote.
+    /// Creates and starts a container, waits for it to exit and removes it. Returns its final state and its
+    /// output.
     pub(crate) fn run(&self, assigned: &Assigned) -> (Observed, String) {
         let made = plan(assigned, &Networks::new(), &facts()).expect("plan");
         self.run_plan(&made)
@@ -240,7 +242,7 @@ pub(crate) fn facts() -> NodeFacts {
     }
 }
 
-/// A task of its own that runs this in a shell.
+/// Returns a task with a unique id that runs `script` in a shell.
 pub(crate) fn shell(script: &str) -> Assigned {
     let mut template = TaskTemplate::default();
     IMAGE.clone_into(&mut template.container.image);
@@ -270,7 +272,7 @@ pub(crate) fn shell(script: &str) -> Assigned {
     }
 }
 
-/// The same, changed.
+/// Like `shell`, but applies `change` to the task template.
 pub(crate) fn shell_with(script: &str, change: impl FnOnce(&mut TaskTemplate)) -> Assigned {
     let mut assigned = shell(script);
     change(Arc::make_mut(&mut assigned.template));

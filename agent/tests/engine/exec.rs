@@ -1,4 +1,4 @@
-//! Commands in running containers of a real Engine: what they say, how they end, and what ends them.
+//! Tests of exec against a real Engine: input and output, exit codes, terminals and termination.
 
 use futures::StreamExt as _;
 use shoal_agent::engine::exec::Execution;
@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use crate::bed::{Bed, PATIENCE, block, facts, shared, shell};
 
-/// A container that runs until it is removed.
+/// A container that keeps running until it is removed.
 struct Place {
     bed: &'static Bed,
     id: String,
@@ -31,7 +31,7 @@ impl Place {
         self.bed.engine.exec(&self.id, &command).await.expect("exec")
     }
 
-    /// What a command said on both streams, and its exit code.
+    /// Waits for a command to exit. Returns its stdout, stderr and exit code.
     async fn end(&self, mut execution: Execution) -> (String, String, i64) {
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let reading = async {
@@ -52,7 +52,7 @@ impl Place {
     }
 }
 
-/// Runs a test beside a container that runs.
+/// Runs a test with a running container and removes the container afterwards.
 fn beside(test: impl AsyncFnOnce(&Place)) {
     let bed = shared();
     block(async {
@@ -115,7 +115,7 @@ fn a_megabyte_of_any_bytes_goes_in_and_out_and_the_end_of_input_is_heard() {
 #[test]
 fn a_terminal_has_the_size_it_is_given_and_every_byte_passes() {
     beside(async |place| {
-        // The first byte would be the head of a frame elsewhere.
+        // Without a terminal, the first byte (0x01) would be parsed as the header of a multiplexed frame.
         let script = "stty -opost; printf '\\001\\n'; until [ \"$(stty size)\" = '33 99' ]; do sleep 0.1; done; \
                       echo ready; read -r line; stty size; echo \"$line\"";
         let mut ran = place
@@ -157,7 +157,8 @@ fn a_detached_command_runs_on_and_a_process_that_may_be_anybodys_is_left_alone()
         let left = place
             .exec("sleep 502", |command| command.tie = Tie::Nothing)
             .await;
-        // This Engine numbers its processes on its own: the number is nobody's here, or a stranger's.
+        // The test Engine runs in its own PID namespace, so here the reported PID belongs to no process or to
+        // an unrelated one.
         let refused = place.bed.engine.hang_up(&left.id).await.expect_err("refused");
         assert!(refused.to_string().ends_with("is left alone"), "{refused}");
         assert_eq!(place.bed.engine.exit_code(&left.id).await, Ok(None));

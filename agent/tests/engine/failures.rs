@@ -1,4 +1,4 @@
-//! What a person reads when a task cannot run, word by word, from a real Engine.
+//! Tests the exact error messages that users see when a task cannot run on a real Engine.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixListener;
@@ -14,7 +14,7 @@ use crate::node::Node;
 
 use TaskState::{Failed, Rejected};
 
-/// A task ends so, and says this.
+/// Runs a task and asserts that it ends in `state`, by its own fault, with a message that contains `words`.
 fn says(
     node: &mut Node<'_>,
     script: &str,
@@ -211,7 +211,7 @@ fn a_port_that_a_strangers_container_publishes_is_told_with_its_name() {
     bed.docker(&["rm", "-f", "squatter"]);
 }
 
-/// What an Engine of 2019 answers to everything that matters here.
+/// A mock of Engine 19.03 that responds to every request with its version.
 fn old_engine(listener: &UnixListener) {
     let version = "{\"Version\":\"19.03.15\",\"ApiVersion\":\"1.40\"}";
     for stream in listener.incoming() {

@@ -1,4 +1,4 @@
-//! Health checks: the service's own, the image's, and none.
+//! Tests of health checks that are defined by the service, inherited from the image or disabled.
 
 use shoal_proto::container::HealthCheck;
 
@@ -64,7 +64,8 @@ fn a_health_check_decides_and_its_last_output_is_told() {
     }
 }
 
-/// The end of the wait: healthy, unhealthy, or no check at all.
+/// Runs a container until its health check leaves the starting state. Returns the result, or `None` if it has
+/// no check.
 fn decided(image: &str, script: &str, check: Option<HealthCheck>) -> Option<Health> {
     let bed = shared();
     let assigned = shell_with(script, |t| {
@@ -99,7 +100,7 @@ fn the_images_own_check_counts_unless_another_or_none_is_asked_for() {
         ..HealthCheck::default()
     };
     assert_eq!(decided(image, "exec sleep 60", Some(none)), None);
-    // What is not said is the image's.
+    // Unset fields are inherited from the image.
     let other = HealthCheck {
         test: strings(&["CMD", "true"]),
         ..HealthCheck::default()

@@ -1,4 +1,4 @@
-//! Each key of a container's spec, checked by what the container sees.
+//! Tests each field of the container spec by its effect inside the container.
 
 use shoal_proto::container::{Device, DnsConfig, LogDriver, Ulimit};
 use shoal_proto::engine::{EngineOptions, IpcMode, Space};
@@ -11,7 +11,7 @@ use shoal_agent::things::Sources;
 
 use crate::bed::{block, facts, shared, shell, shell_with};
 
-/// Runs a script under a template and checks each line of what it writes.
+/// Runs `script` with a modified task template and asserts that its trimmed output equals `expected`.
 pub(crate) fn sees(script: &str, change: impl FnOnce(&mut TaskTemplate), expected: &str) {
     let (seen, output) = shared().run(&shell_with(script, change));
     assert_eq!(
@@ -80,7 +80,7 @@ fn terminal_and_open_input() {
         "/dev/pts/0\r\nterminal",
     );
     sees("[ -t 1 ] || echo plain", |_| {}, "plain");
-    // Without it standard input is at its end at once.
+    // Without `open_stdin`, stdin is at EOF immediately.
     sees(
         "exec 2>/dev/null; timeout 1 cat; echo $?",
         |t| t.container.open_stdin = true,
@@ -142,7 +142,8 @@ fn limits_of_memory_processor_and_processes() {
                   cat /sys/fs/cgroup/cpu/cpu.cfs_quota_us 2>/dev/null; cut -d' ' -f1 /sys/fs/cgroup/cpu.max 2>/dev/null; \
                   cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max 2>/dev/null";
     sees(script, change, "67108864\n50000\n77");
-    // The Engine is asked for this one: newer kernels take the soft limit of version 1 of control groups, and keep nothing.
+    // Read the reservation from the Engine, because newer kernels accept the cgroup v1 soft limit but do not
+    // store it.
     let made = plan(&shell_with("", change), &Networks::new(), &facts()).expect("plan");
     let id = block(shared().engine.create(&made)).expect("create");
     let reserved = shared().docker(&["inspect", "--format", "{{.HostConfig.MemoryReservation}}", &id]);
@@ -205,13 +206,14 @@ fn a_privileged_container_has_all_the_host_has() {
     let has_all = own
         .lines()
         .any(|line| line.starts_with("CapBnd") && line.ends_with(&all));
-    // Newer Engines give what the host has.
+    // Newer Engines grant only the capabilities that the host has.
     if has_all || started.is_ok() {
         started.expect("start");
         block(bed.until(&id, |seen| seen.state == ContainerState::Exited));
         assert_eq!(block(bed.output(&id)).trim(), "may mount");
     } else {
-        // A host that lacks a right itself cannot give all: the Engine says so, which proves that it was asked.
+        // A host that lacks a capability cannot grant all of them. The Engine's error proves that privileged
+        // mode was requested.
         let error = started.expect_err("more than the host has");
         assert!(error.to_string().contains("caps"), "{error}");
     }
@@ -246,7 +248,7 @@ fn ulimits_sysctls_devices_shm_and_oom_score() {
         |t| t.container.devices = vec![device],
         "ok",
     );
-    // Written to or not: opening alone asks the container's list of devices.
+    // Opening the device is enough to trigger the device cgroup check, so no data is written.
     for (permissions, expected) in [("rw", "may write"), ("r", "may not")] {
         let device = Device {
             host: "/dev/kmsg".to_owned(),
@@ -431,7 +433,8 @@ fn ports_in_host_mode_are_published_by_the_engine() {
     });
 }
 
-/// What the Engine keeps of a container's options. It forgets those that its kernel lacks, and `create` warns of them.
+/// Checks the options that the Engine has stored for a container. The Engine drops options that its kernel
+/// does not support, and `create` warns about them.
 #[test]
 fn the_engine_has_what_is_for_it_alone() {
     let bed = shared();
@@ -488,7 +491,7 @@ fn a_task_among_the_hosts_processes_sees_them() {
     sees("df /dev/shm 2>/dev/null | grep -c 'shm$'; true", shm, "0");
 }
 
-/// Notes for the runtime came with a later Engine: an older one would pass them over.
+/// Annotations need API 1.43. An older Engine would silently ignore them.
 #[test]
 fn annotations_are_there_or_the_engine_is_too_old() {
     let bed = shared();
@@ -512,7 +515,7 @@ fn annotations_are_there_or_the_engine_is_too_old() {
     }
 }
 
-/// Whoever asks for what a node does not have is told by the Engine, and the task says it.
+/// The Engine rejects a runtime that the node does not have, and its error becomes the task's message.
 #[test]
 fn a_runtime_that_the_engine_lacks_is_named() {
     let bed = shared();
@@ -524,7 +527,8 @@ fn a_runtime_that_the_engine_lacks_is_named() {
     assert!(error.contains("runsc"), "{error}");
 }
 
-/// Where each key of a container's spec is checked: a key without a row fails.
+/// Maps each field of the container spec to its test, as `file: test name prefix`. A field without a row
+/// fails `every_key_of_a_container_has_a_row`.
 const ROWS: &[(&str, &str)] = &[
     ("hooks", "life: hooks_run_after_the_start"),
     ("image", "pull: a_registry_with_passwords_gives"),
@@ -562,7 +566,8 @@ const ROWS: &[(&str, &str)] = &[
     ("engine", "keys: the_engine_has_what_is_for_it_alone"),
 ];
 
-/// What the host's file says of a card is what its holder sees, and nothing of the others.
+/// A container sees the devices that the resources file lists for its GPU, and none of the other GPUs'
+/// devices.
 #[test]
 fn a_card_that_a_task_was_given_is_in_its_container() {
     let bed = shared();
@@ -579,7 +584,8 @@ fn a_card_that_a_task_was_given_is_in_its_container() {
     assert_eq!(output.trim(), "GPU-2", "exit {:?} {}", seen.exit_code, seen.error);
 }
 
-/// A real card is not at hand; that the Engine looks for its driver shows that it was asked.
+/// The tests have no real GPU. The Engine's error about the missing driver proves that the device request was
+/// sent.
 #[test]
 fn a_driver_that_the_engine_lacks_is_named() {
     let bed = shared();

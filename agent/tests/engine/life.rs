@@ -1,4 +1,5 @@
-//! What a node lives through, with the whole loop over a real Engine.
+//! Task lifecycle tests that run the full agent loop against a real Engine, including agent crashes and
+//! Engine restarts.
 
 use shoal_agent::agent::Word;
 use shoal_proto::container::{ConfigUse, FileTarget, SecretUse};

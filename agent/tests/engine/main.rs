@@ -1,4 +1,5 @@
-//! A real Docker Engine of its own for this crate's tests: what containers see, and what a node lives through.
+//! Integration tests against a private Docker Engine: container configuration as seen from inside, and task
+//! lifecycles under the agent loop.
 
 mod bed;
 mod exec;

@@ -1,4 +1,4 @@
-//! What a task's file systems are, seen from inside.
+//! Tests of bind, volume, tmpfs and image mounts, as seen from inside the container.
 
 use shoal_proto::container::{Mount, MountKind};
 use shoal_proto::service::TaskTemplate;
@@ -127,7 +127,7 @@ fn bind(source: &str, destination: &str, propagation: &str) -> Mount {
 
 #[test]
 fn a_bind_mounts_propagation_is_the_one_that_was_asked_for() {
-    // A file system of the bed that passes its mounts on.
+    // The test bed mounts this directory with shared propagation.
     let source = shared().dir.join("shared").to_string_lossy().into_owned();
     for (propagation, expected) in [
         ("rshared", "shared"),
@@ -238,7 +238,8 @@ fn files_of_an_image_are_seen_or_refused_by_the_engines_version() {
     is_seen_from_api(48, mount, (script, "/v/busybox"), "a mount of an image");
 }
 
-/// With an Engine whose API is 1.`since` or newer the script says so; an older one refuses the mount by this name.
+/// Asserts that the script prints `says` on Engine API 1.`since` or newer, and that an older Engine rejects
+/// the mount with an error that contains `name`.
 fn is_seen_from_api(since: u32, mount: Mount, (script, says): (&str, &str), name: &str) {
     let task = shell_with(script, |t| t.container.mounts = vec![mount]);
     let bed = shared();

@@ -1,4 +1,5 @@
-//! Networks of the cluster as bridges of the node: addresses, ownership, and what becomes of one that has changed.
+//! Tests of the Engine bridge networks that implement cluster networks on a node: addressing, ownership and
+//! recreation after a change.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use shoal_proto::time::Timestamp;
 
 use crate::bed::{block, facts, shared, shell};
 
-/// A network of which this node has 10.N.8.16/28.
+/// Returns the network 10.N.0.0/20, in which this node has the block 10.N.8.16/28.
 fn network(n: u8, name: &str) -> (NetworkId, Network) {
     let spec = NetworkSpec {
         name: name.to_owned(),
@@ -29,7 +30,7 @@ fn network(n: u8, name: &str) -> (NetworkId, Network) {
     (network.id, network)
 }
 
-/// A task on these networks, with the address 10.N.0.LAST on each.
+/// Returns a task that is attached to these networks, with the address 10.N.0.LAST on each.
 fn on(script: &str, used: &[(NetworkId, Network)], last: u8) -> Assigned {
     let mut assigned = shell(script);
     let uses = used.iter().map(|(id, _)| NetworkUse {
@@ -115,7 +116,7 @@ fn options_of_an_interface_reach_the_engine() {
     let seen = bed.docker(&["inspect", "-f", options, &id]);
     assert_eq!(seen, r#"{"com.example.a":"back0"}"#);
     block(bed.engine.remove(&id)).expect("remove");
-    // Its name came with a later Engine: an older one would pass it over.
+    // Setting the interface name needs API 1.49. An older Engine would silently ignore the option.
     match block(bed.engine.create(&asked(OPTION_INTERFACE))) {
         Ok(id) => {
             block(bed.engine.start(&id)).expect("start");
@@ -131,7 +132,7 @@ fn options_of_an_interface_reach_the_engine() {
     block(bed.engine.remove_network("named")).expect("removed");
 }
 
-/// Whether the interface `eth0` of who runs this has an IPv6 address of the cluster, and where its way out leads.
+/// Prints the global IPv6 addresses of `eth0` and the IPv6 default route.
 const SHOW_IPV6: &str = "ip -6 address show dev eth0 scope global; ip -6 route show default; echo end";
 
 #[test]
@@ -157,7 +158,7 @@ fn a_task_has_ipv6_on_networks_that_have_it_and_nowhere_else() {
     block(bed.engine.ensure_network(&asked(&six, 8).networks[0])).expect("a second time is fine");
     block(bed.engine.remove_network("four")).expect("removed");
 
-    // As made before the node had IPv6, or by hand.
+    // Simulate a network that was created manually or before the node had IPv6.
     let mut without = asked(&six, 7).networks.remove(0);
     without.prefix = None;
     let families = || {

@@ -1,4 +1,5 @@
-//! The whole loop of an agent over a real Engine, without managers: tests say what a manager would.
+//! Test fixture that runs the full agent loop against a real Engine. It has no managers; the tests send the
+//! assignments.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,12 +33,13 @@ impl ContentSource for Contents {
     }
 }
 
-/// Version 1 is the content `s3cret`, 2 is `conf=1`.
+/// Returns a content version id. Version 1 holds `s3cret`, and version 2 holds `conf=1`.
 pub(crate) fn version(n: u128) -> VersionId {
     VersionId::new(Timestamp::from_ms(1), n)
 }
 
-/// A running agent over an Engine. Each has a cluster of its own, so that tests do not see each other's containers.
+/// A running agent. Each one has its own cluster id, so tests that share an Engine do not see each other's
+/// containers.
 pub(crate) struct Node<'a> {
     pub(crate) bed: &'a Bed,
     pub(crate) runtime: Option<Runtime>,
@@ -46,7 +48,7 @@ pub(crate) struct Node<'a> {
     handle: Option<AgentHandle>,
     stop: watch::Sender<bool>,
     index: u64,
-    /// The cluster's networks that assignments name.
+    /// The cluster networks that are sent with every assignment set.
     pub(crate) networks: Vec<Network>,
 }
 
@@ -99,20 +101,20 @@ impl<'a> Node<'a> {
         (self.runtime, self.handle, self.stop) = (Some(runtime), Some(handle), stop);
     }
 
-    /// The process ends at once and another one begins.
+    /// Simulates an agent crash and restart.
     pub(crate) fn crash(&mut self) {
         self.end();
         self.start();
     }
 
-    /// Ends the agent and leaves its containers.
+    /// Stops the agent abruptly and leaves its containers running.
     pub(crate) fn end(&mut self) {
         drop(self.handle.take());
         let runtime = self.runtime.take().expect("running");
         runtime.shutdown_timeout(Duration::from_secs(5));
     }
 
-    /// Has the task run; answers its container.
+    /// Assigns the task and waits until it is running. Returns its container id.
     pub(crate) fn run(&mut self, task: &Assigned) -> String {
         self.assign(&[task]);
         let running = self.until(task.task, TaskState::Running);
@@ -191,7 +193,7 @@ impl Drop for Node<'_> {
     }
 }
 
-/// The same task, wanted otherwise.
+/// Returns a copy of the task with another desired state.
 pub(crate) fn with_desired(task: &Assigned, desired: DesiredState) -> Assigned {
     let mut task = task.clone();
     task.desired = desired;

@@ -1,4 +1,5 @@
-//! Images from a real registry with passwords: had with the right one, refused in the registry's own words.
+//! Tests of image pulls from a real registry with basic authentication, including the registry's error
+//! messages.
 
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -15,10 +16,11 @@ const REGISTRY: &str = "127.0.0.1:5000";
 const USER: &str = "reader";
 /// Its standard base64 contains `+` and `/`, which the Engine does not accept.
 const PASSWORD: &str = "made~~~up???";
-/// `PASSWORD` as the registry wants it (bcrypt).
+/// The bcrypt hash of `PASSWORD`, for the registry's htpasswd file.
 const HASH: &str = "$2b$04$BJkUqFn3eQ1YUc26ZMQM8.H34H/RMeQlqEATp5AdYrV1.Mp8DTrte";
 
-/// A registry beside the shared Engine, with one image in it that the Engine itself has no more.
+/// Starts a registry next to the shared Engine, once. It holds one image, under a name that the Engine does
+/// not have locally.
 fn registry() -> &'static Bed {
     static STARTED: OnceLock<()> = OnceLock::new();
     let bed = shared();
@@ -67,7 +69,8 @@ fn task(tag: &str, password: Option<&str>) -> Assigned {
     task
 }
 
-/// Chooses the expected error by the Engine's image store. containerd sends `HEAD` requests, whose responses have no message.
+/// Selects the expected error by the Engine's image store. containerd sends `HEAD` requests, and their
+/// responses have no error message.
 fn by_store<'a>(bed: &Bed, classic: &'a str, containerd: &'a str) -> &'a str {
     let status = bed.docker(&["info", "-f", "{{.DriverStatus}}"]);
     if status.contains("io.containerd.snapshotter") {
@@ -108,7 +111,7 @@ fn a_registry_with_passwords_gives_to_who_knows_one_and_tells_the_others_why_not
     assert!(seen.digest.starts_with("sha256:"), "{seen:?}");
     let error = block(node.bed.engine.resolve(&image("1"), None)).expect_err("nobody in particular");
     assert!(error.to_string().contains("no basic auth credentials"), "{error}");
-    // The image is there now: nobody needs to be asked, unless each start shall ask.
+    // The image is now present, so the registry is contacted only if the pull policy is `Always`.
     node.run(&task("1", None));
     let mut always = task("1", None);
     std::sync::Arc::make_mut(&mut always.template).container.pull = PullPolicy::Always;
@@ -149,7 +152,7 @@ fn a_policy_of_never_asks_no_registry() {
     );
 }
 
-/// Waits until a container of the Engine's network listens on a TCP port.
+/// Waits until a container on the Engine's host network listens on a TCP port.
 fn listens(bed: &Bed, container: &str, port: u16) {
     let look = format!("cat /proc/net/tcp /proc/net/tcp6 | grep -q ':{port:04X} .* 0A '");
     let until = Instant::now() + PATIENCE;
@@ -165,10 +168,11 @@ fn listens(bed: &Bed, container: &str, port: u16) {
 #[test]
 fn a_registry_that_forbids_or_cannot_be_reached_is_quoted() {
     let bed = shared();
-    // On the Engine's own network, where the Engine looks for its registries.
+    // The mock registry runs on the Engine's host network, where the Engine connects to registries.
     let body = r#"{"errors":[{"code":"DENIED","message":"your plan has ended"}]}"#;
     let head = r"HTTP/1.1 403 Forbidden\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n";
-    // What was asked is read to its end: closing before that would take the answer back.
+    // Drain the request before closing. Closing with unread data would reset the connection and discard the
+    // response.
     let answer = format!("head -c 1 >/dev/null; printf '{head}%s' '{body}'; timeout 1 cat >/dev/null");
     let mut run = vec!["run", "-d", "--name", "forbidding", "--network", "host", IMAGE];
     run.extend(["nc", "-ll", "-p", "5403", "-e", "sh", "-c", &answer]);

@@ -1,4 +1,4 @@
-//! What a container uses, of a real Engine.
+//! Tests container resource statistics against a real Engine.
 
 use shoal_agent::engine::{Engine, Networks, plan};
 

@@ -1,4 +1,5 @@
-//! Volumes on a real Engine: what is saved comes back with owners, modes and links, and nothing is left beside it.
+//! Tests of volume backup and restore against a real Engine. A restore preserves owners, modes and links, and
+//! leaves no staging volume or helper container behind.
 
 use bytes::Bytes;
 use shoal_agent::engine::{Engine as _, EngineError, Maker};
@@ -9,7 +10,7 @@ use tokio::sync::mpsc;
 
 use crate::bed::{IMAGE, block, facts, shared};
 
-/// Runs this in a shell that has a volume at `/v`.
+/// Runs a shell script in a container that mounts `volume` at `/v`, and returns its output.
 fn inside(volume: &str, script: &str) -> String {
     let mount = format!("{volume}:/v");
     shared().docker(&[
@@ -49,7 +50,8 @@ fn names() -> String {
     shared().docker(&["volume", "ls", "-q", "-f", "name=vol-"])
 }
 
-/// All that a task could tell apart, of the volume's own folder too.
+/// Prints the metadata and content that a task could observe, including the metadata of the volume's root
+/// directory.
 const SEE: &str = "cd /v && find . | sort | while read f; do stat -c '%n %u %g %a %h %F' \"$f\"; done; cat a/file; \
                    readlink link; sha256sum large | cut -c 1-64";
 
@@ -140,9 +142,9 @@ fn a_container_that_has_a_volume_keeps_it_from_being_removed_or_saved_unasked() 
 fn what_a_backup_left_behind_is_swept() {
     let bed = shared();
     inside("swept", "echo 1 > /v/file");
-    // Other tests have backups of their own under way.
+    // Use a separate cluster id, so that the sweep does not interrupt the backups of other tests.
     let cluster = ClusterId::new(Timestamp::from_ms(77), 77);
-    // Its runtime ends before anything can be tidied up, as with an agent that is killed.
+    // Drop the runtime before the cleanup can run, as if the agent had been killed.
     let reading = block(async { bed.engine.read_volume(cluster, "swept").await.expect("read") });
     std::mem::forget(reading);
     let carriers = || bed.docker(&["ps", "-aq", "-f", "label=io.shoal.carrier=swept"]);

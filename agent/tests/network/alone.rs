@@ -1,4 +1,4 @@
-//! Network namespaces of a test's own, and commands in them.
+//! Helpers that create private network namespaces and run commands in them.
 
 use std::fs::{File, read_link};
 use std::io::Write as _;
@@ -10,7 +10,8 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A network namespace: a host or a container. It goes with this value, also when the test is killed.
+/// A network namespace that stands in for a host or a container. It is destroyed on drop, or when the test
+/// process is killed.
 pub(crate) struct Space {
     holder: Child,
 }
@@ -33,7 +34,7 @@ impl Space {
         space
     }
 
-    /// The process that holds it.
+    /// Returns the PID of the process that keeps the namespace alive.
     pub(crate) fn pid(&self) -> u32 {
         self.holder.id()
     }
@@ -42,7 +43,7 @@ impl Space {
         format!("/proc/{}/ns/net", self.pid())
     }
 
-    /// Runs a story on a thread that lives in it.
+    /// Runs an async closure on a new thread inside the namespace.
     #[track_caller]
     pub(crate) fn within<T: Send>(&self, story: impl AsyncFnOnce() -> T + Send) -> T {
         let space = File::open(self.file()).expect("the namespace");
@@ -58,20 +59,20 @@ impl Space {
         ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Runs a command that works, and answers what it wrote.
+    /// Runs a shell command in the namespace and returns its stdout. Panics if it fails.
     #[track_caller]
     pub(crate) fn run(&self, command: &str) -> String {
         self.attempt(command)
             .unwrap_or_else(|cried| panic!("{command}: {cried}"))
     }
 
-    /// Runs a command: what it wrote, or what it wrote to standard error when it failed.
+    /// Runs a shell command in the namespace. Returns its stdout on success and its stderr on failure.
     pub(crate) fn attempt(&self, command: &str) -> Result<String, String> {
         let space = format!("--net={}", self.file());
         told(Command::new("nsenter").arg(space).args(["sh", "-c", command]))
     }
 
-    /// Starts a command that lives as long as what is returned.
+    /// Starts a background command in the namespace. It is killed when the returned value is dropped.
     pub(crate) fn start(&self, command: &str) -> Running {
         let space = format!("--net={}", self.file());
         let command = format!("exec {command}");
@@ -91,7 +92,7 @@ impl Drop for Space {
     }
 }
 
-/// A process that ends with this value.
+/// A child process that is killed on drop.
 pub(crate) struct Running(Child);
 
 impl Running {
@@ -109,13 +110,13 @@ impl Drop for Running {
     }
 }
 
-/// Runs a story in a fresh network namespace.
+/// Runs an async closure in a new network namespace.
 #[track_caller]
 pub(crate) fn alone(story: impl AsyncFnOnce() + Send) {
     Space::new().within(story);
 }
 
-/// Runs a command that works in the namespace of this thread, and answers what it wrote.
+/// Runs a shell command in the current thread's namespace and returns its stdout. Panics if it fails.
 #[track_caller]
 pub(crate) fn run(command: &str) -> String {
     told(Command::new("sh").args(["-c", command])).unwrap_or_else(|cried| panic!("{command}: {cried}"))
@@ -129,7 +130,7 @@ fn told(command: &mut Command) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&out.stdout).into_owned())
 }
 
-/// Waits for a condition, within reason.
+/// Polls until the condition holds. Panics after `PATIENCE`.
 #[track_caller]
 pub(crate) fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let end = Instant::now() + PATIENCE;

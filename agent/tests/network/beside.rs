@@ -1,5 +1,6 @@
-//! Beside firewalls, with the rules that they write: what the cluster needs passes, what it does not need is dropped as
-//! before, a reload is survived, and nothing stays behind.
+//! Tests of the host firewall integration against the rules that ufw and firewalld install. Cluster traffic
+//! passes, other traffic is still dropped, Shoal's rules are restored after a reload, and leaving removes
+//! them all.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::Arc;
@@ -16,13 +17,13 @@ use crate::alone::{Space, alone, run, until};
 use crate::names::{GATEWAY, TASK, cluster, container};
 use crate::sample::{HOST, host, mend};
 
-/// Where nodes ask each other how they are.
+/// The UDP port of the reachability probes between nodes.
 const PROBES: u16 = 4_603;
-/// Of the sample's second node.
+/// The address of the sample cluster's second node.
 const PEER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 12);
 const STRANGER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 66);
 
-/// ufw 0.36 as it is after `ufw enable`, without what is for other protocols.
+/// The rules of ufw 0.36 after `ufw enable`, without those for unrelated protocols.
 const UFW: &str = "*filter
 :INPUT DROP [0:0]
 :FORWARD DROP [0:0]
@@ -46,8 +47,8 @@ const UFW: &str = "*filter
 COMMIT
 ";
 
-/// An Engine of before version 28 on the same host, with a bridge of its own; of one that sees to IPv6 (27 and later do by
-/// themselves) there, too.
+/// The rules of an Engine older than version 28, with its default bridge. They also serve as the ip6tables
+/// rules of an Engine that manages IPv6, which is the default from version 27.
 pub(crate) const DOCKER: &str = "*filter
 :DOCKER-USER - [0:0]
 :DOCKER-ISOLATION-STAGE-1 - [0:0]
@@ -64,14 +65,15 @@ pub(crate) const DOCKER: &str = "*filter
 COMMIT
 ";
 
-/// Puts ufw and an Engine's rules up on a host.
+/// Installs the ufw and Engine rules on a host.
 pub(crate) fn wall_in(host: &Space) {
     for rules in [UFW, DOCKER] {
         host.run(&format!("iptables-nft-restore --noflush <<'X'\n{rules}X"));
     }
 }
 
-/// Lets what a node with this view needs through the firewalls of a host, of which one is told with that word.
+/// Adds Shoal's allow rules for `view` to the host's firewalls. Asserts that there are no problems and that
+/// one of the reported chains contains `word`.
 pub(crate) fn open(host: &Space, view: &View, word: &str) {
     host.within(async || {
         let beside = Beside::start(Arc::new(Linux::open().expect("netlink")), Probes::default());
@@ -85,7 +87,7 @@ pub(crate) fn open(host: &Space, view: &View, word: &str) {
     });
 }
 
-/// firewalld 2 over nftables, the zone public.
+/// The nftables rules of firewalld 2 with the `public` zone.
 pub(crate) const FIREWALLD: &str = "table inet firewalld {
     chain filter_INPUT {
         type filter hook input priority filter + 10; policy accept;
@@ -108,7 +110,7 @@ pub(crate) const FIREWALLD: &str = "table inet firewalld {
 }
 ";
 
-/// A firewall: how it is loaded again from the start, and how it is read.
+/// The commands that reload a firewall from scratch and list its rules.
 struct Firewall {
     load: String,
     read: &'static str,
@@ -128,7 +130,7 @@ fn firewalld() -> Firewall {
     }
 }
 
-/// Another host on the nodes' network.
+/// Creates another host on the nodes' network.
 fn neighbour(port: &str, address: Ipv4Addr) -> Space {
     let space = Space::new();
     let pid = space.pid();
@@ -141,7 +143,7 @@ fn neighbour(port: &str, address: Ipv4Addr) -> Space {
     space
 }
 
-/// What calls the node in a test.
+/// The traffic sources of a test, and the node's probe socket.
 struct Callers {
     peer: Space,
     stranger: Space,
@@ -163,7 +165,7 @@ impl Callers {
         }
     }
 
-    /// Whether a probe of another host arrives.
+    /// Sends a probe from another host and returns whether it arrives.
     fn probe(&self, from: &Space) -> bool {
         from.within(async || {
             let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).expect("a port");
@@ -178,7 +180,7 @@ impl Callers {
     }
 }
 
-/// Rules as they are read back, without what changes by itself.
+/// Lists the firewall's rules without comments and counters.
 fn rules(firewall: &Firewall) -> Vec<String> {
     let text = run(firewall.read);
     let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -186,7 +188,7 @@ fn rules(firewall: &Firewall) -> Vec<String> {
     lines.collect()
 }
 
-/// The story of one firewall.
+/// Runs the full scenario against one firewall: blocked, allowed, reloaded and cleaned up.
 fn story(firewall: Firewall) {
     alone(async || {
         host();

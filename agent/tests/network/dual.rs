@@ -1,4 +1,4 @@
-//! What packets of IPv6 do on two nodes whose networks are of both families: the same as those of IPv4.
+//! Tests that IPv6 traffic behaves like IPv4 traffic on two nodes with dual-stack networks.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -15,7 +15,8 @@ use crate::alone::{Space, alone, run, until};
 use crate::packets::{Bed, address, answers, ask, block, both, cluster, network, with_either_bridging};
 use crate::sample::{self, HOST, host, mend, others_are_there, serve};
 
-/// Members of a network by name: node, network and last byte of the address.
+/// The test bed's containers: name, network number and last byte of the address. A name that ends in `2` is
+/// on the second node.
 const MEMBERS: [(&str, u8, u8); 5] = [
     ("task1", 1, 101),
     ("task2", 1, 102),
@@ -32,7 +33,7 @@ pub(crate) fn six(of: Ipv4Addr) -> Ipv6Addr {
     prefix().address(of)
 }
 
-/// As one writes it before a port.
+/// Returns the IPv6 counterpart of an address in brackets, as written before a port.
 pub(crate) fn at(of: Ipv4Addr) -> String {
     format!("[{}]", six(of))
 }
@@ -55,7 +56,8 @@ pub(crate) fn dual(at: usize, ready: &[&str]) -> View {
     widened(cluster(at, ready))
 }
 
-/// Gives everybody on a bed an IPv6 address beside the other one, as an Engine and an operator do.
+/// Adds IPv6 addresses to all hosts, bridges and containers of a test bed, as the operator and the Engine
+/// would.
 pub(crate) fn widen(bed: &mut Bed) {
     let filtered = |space: &Space| space.run("sysctl -n net.bridge.bridge-nf-call-iptables");
     for (nth, node) in bed.nodes.iter().enumerate() {
@@ -90,7 +92,7 @@ pub(crate) fn widen(bed: &mut Bed) {
     }
 }
 
-/// A story on nodes that carry both families, whatever their bridges do.
+/// Runs a scenario on dual-stack nodes, with bridge netfilter off and on.
 pub(crate) fn story(name: &str, story: impl Fn(Bed)) {
     with_either_bridging(name, |mut bed| {
         widen(&mut bed);
@@ -128,7 +130,7 @@ fn a_virtual_ip_leads_to_all_tasks_in_ipv6() {
             let answer = ask(&bed.containers[from], &at(address(1, to)));
             assert!(answer.is_ok(), "{from} to {to}: {answer:?}");
         }
-        // IPv4 is as it was.
+        // IPv4 is unaffected.
         assert_eq!(answers(&bed.containers["caller1"], "10.128.16.2").0, both());
     });
 }
@@ -161,7 +163,8 @@ fn a_published_port_answers_in_ipv6_and_tasks_see_the_client() {
     });
 }
 
-/// The same tasks on the cluster's own network: each alone, without virtual IPs, and known by published ports only.
+/// Returns a view with the same tasks on the cluster's built-in network, where they are isolated from each
+/// other, have no virtual IPs and are reachable only through published ports.
 fn lone(at: usize, ready: &[&str]) -> View {
     let mut view = dual(at, ready);
     let here = view.node;
@@ -251,7 +254,7 @@ fn the_way_out_is_the_nodes_own_address_and_closed_where_the_network_is_internal
         let stranger = &bed.containers["stranger"];
         stranger.run("ip -6 neigh flush dev eth0");
         assert!(ask(stranger, "[fd99::99]").is_err(), "there is no way out");
-        // Neighbours find each other all the same: the refusal is the node's.
+        // Neighbour discovery still works: the connection is refused by the node instead of timing out.
         let gateway = at(block(2, 0).first());
         let cried = ask(stranger, &gateway).expect_err("nobody listens");
         assert!(cried.contains("refused"), "{cried}");
@@ -301,7 +304,7 @@ fn whatever_is_deleted_of_ipv6_is_back_after_one_round() {
             assert!(!mend(&kernel, &with).await.is_empty(), "not noticed: {harm}");
             others_are_there();
         }
-        // A network that is of IPv4 alone again leaves nothing of IPv6.
+        // Switching a network back to IPv4 only removes all its IPv6 state.
         mend(&kernel, &{
             let mut narrow = with.clone();
             narrow
@@ -341,7 +344,8 @@ fn a_node_that_leaves_leaves_no_trace_of_ipv6() {
 
 #[test]
 fn the_first_container_of_a_bridge_is_reached_at_once() {
-    // The kernel asks for tasks from an address of the bridge itself, and takes seconds to make one.
+    // Neighbour solicitations need a link-local address on the bridge, and the kernel takes seconds to create
+    // one itself.
     alone(async || {
         host();
         let bridge = ours::bridge(sample::network());
@@ -363,7 +367,7 @@ fn a_container_that_comes_again_is_found() {
     let to = at(address(1, 102));
     assert!(ask(&bed.containers["caller1"], &to).is_ok());
     assert!(ask(&bed.containers["caller2"], &to).is_ok());
-    // A link address follows from the address: the Engine gives the same again.
+    // The Engine derives the MAC address from the IP address, so a recreated container gets the same one.
     let task = &bed.containers["task2"];
     let link = task.run("ip -o link show eth0 | sed 's/.*ether //; s/ .*//'");
     let (bridge, own) = (ours::bridge(network(1)), six(address(1, 102)));

@@ -1,5 +1,5 @@
-//! Firewalls that drop IPv6 packets: what networks with IPv6 need passes, on the nodes' own rules and no others, and what
-//! nobody opened is dropped as before.
+//! Tests of host firewalls that drop IPv6 packets. Shoal's own allow rules suffice for the traffic of
+//! dual-stack networks, and all other traffic is still dropped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::packets::{Bed, address, answers, ask, both, network};
 
 const READY: [&str; 2] = ["task1", "task2"];
 
-/// ufw 0.36 as it is after `ufw enable`, but that it knows neighbours on the host's own device only.
+/// The IPv6 rules of ufw 0.36 after `ufw enable`, except that neighbour discovery is allowed only on `eth0`.
 const UFW6: &str = "*filter
 :INPUT DROP [0:0]
 :FORWARD DROP [0:0]
@@ -34,7 +34,8 @@ const UFW6: &str = "*filter
 COMMIT
 ";
 
-/// A firewall of a host: how it is loaded, how it is read, and how our rules in it are told.
+/// A host firewall: the commands that load and list its rules, and the chain that Shoal is expected to report
+/// for it.
 struct Wall {
     load: String,
     read: &'static str,
@@ -50,7 +51,7 @@ fn ip6tables(program: &str, read: &'static str, told: &'static str) -> Wall {
     }
 }
 
-/// Rules as they are read back, without what changes by itself.
+/// Lists the firewall's rules without comments and counters.
 fn rules(node: &Space, wall: &Wall) -> Vec<String> {
     let text = node.run(wall.read);
     let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -58,7 +59,7 @@ fn rules(node: &Space, wall: &Wall) -> Vec<String> {
     lines.collect()
 }
 
-/// Who was found is to be found again.
+/// Flushes the neighbour caches, so that neighbour discovery has to pass the firewall.
 fn forget_neighbours(bed: &Bed) {
     for container in bed.containers.values() {
         container.run("ip -6 neigh flush dev eth0");
@@ -130,7 +131,7 @@ fn the_cluster_passes_ip6tables_of_the_old_kind() {
 
 #[test]
 fn the_cluster_passes_firewalld_in_ipv6() {
-    // It finds neighbours itself: firewalld lets through what IPv6 cannot be without.
+    // Like the real firewalld, accept neighbour discovery, which IPv6 cannot work without.
     let find =
         "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept\n        ct state invalid drop";
     let rules = FIREWALLD.replace("ct state invalid drop", find);

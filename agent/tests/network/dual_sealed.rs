@@ -1,4 +1,5 @@
-//! Encrypted networks with IPv6: its packets are sealed as those of IPv4 are, and without a seal none is sent.
+//! Tests of IPv6 on encrypted networks. IPv6 packets are encrypted like IPv4 packets, and are never sent in
+//! plaintext when WireGuard is unavailable.
 
 use shoal_agent::network::kernel::linux::Linux;
 use shoal_agent::network::model::Bridging;
@@ -11,7 +12,7 @@ use crate::packets::{Bed, address, answers, ask, both, network};
 use crate::sample::mend_at;
 use crate::sealed::{Capture, READY, program, sealed, settle_as, shows, socket, wish};
 
-/// What answers carry.
+/// Text that every HTTP request of the tests contains.
 const PLAINTEXT: &str = "cgi-bin/who";
 
 fn new(name: &str) -> Bed {
@@ -20,7 +21,7 @@ fn new(name: &str) -> Bed {
     bed
 }
 
-/// Both nodes carry the encrypted network in both families.
+/// Starts WireGuard on both nodes and configures the encrypted dual-stack network.
 fn seal(bed: &Bed) -> [Running; 2] {
     let programs = [program(bed, 0), program(bed, 1)];
     for at in [0, 1] {
@@ -34,7 +35,7 @@ fn settle(bed: &Bed, at: usize) {
     assert_eq!(sealed, Some(Means::Program));
 }
 
-/// A view with its network in the clear.
+/// Returns the view with encryption disabled on its first network.
 fn open(mut view: View) -> View {
     view.networks.get_mut(&network(1)).expect("it is there").secrecy = Secrecy::Open;
     view
@@ -69,7 +70,7 @@ fn in_ipv6_all_is_reached_and_nobody_reads_it_on_the_wire() {
     );
     assert!(wire.len() > 20_000, "nothing was on the wire");
 
-    // Who calls from outside is seen by tasks on both nodes, whichever was called.
+    // Tasks on both nodes see an external client's address, regardless of the node that it connects to.
     for at in ["[fd99::11]:8001", "[fd99::12]:8001"] {
         assert_eq!(answers(&bed.client, at), (both(), saw(&["fd99::99"])), "{at}");
     }
@@ -88,7 +89,7 @@ fn without_the_program_nothing_of_ipv6_is_sent() {
     until("the devices are gone", || {
         node.run("ip -br link").find("shlvxe").is_none()
     });
-    // There is a way to everywhere, too.
+    // Add a default route, which packets could leak through.
     node.run("ip -6 route add default via fd99::12");
     let wire = Capture::start(&bed, "gone");
     let caller = &bed.containers["caller1"];
@@ -102,7 +103,8 @@ fn without_the_program_nothing_of_ipv6_is_sent() {
     let reached = ask(caller, &at(address(1, 102)));
     assert!(reached.is_err(), "it is reached without a seal");
     for _ in 0..4 {
-        // A client's packets enter at the other node, and its answers would leave here.
+        // The request enters at the second node, so a reply from the first node's task would have to cross
+        // the wire.
         ask(&bed.client, "[fd99::12]:8001").ok();
         ask(caller, "[fd99::12]:8001").ok();
     }
@@ -115,7 +117,7 @@ fn without_the_program_nothing_of_ipv6_is_sent() {
     call_everywhere(&bed);
 }
 
-/// An address of a task on the encrypted network as it is in a packet.
+/// Returns the IPv6 address of a task on the encrypted network, as it appears in a packet.
 fn six_bytes(host: u8) -> Vec<u8> {
     crate::dual::six(address(1, host)).octets().to_vec()
 }
@@ -129,7 +131,7 @@ fn what_comes_unsealed_in_ipv6_for_an_encrypted_network_is_dropped() {
     let bed = new("forged6");
     let _programs = seal(&bed);
     call_everywhere(&bed);
-    // The second node sends as if its network were open.
+    // Make the second node send as if the network were unencrypted.
     let (view, host) = (open(widened(sealed(1))), wish(1).host);
     bed.nodes[1].within(async || {
         let kernel = Linux::open().expect("netlink");
@@ -145,7 +147,8 @@ fn what_comes_unsealed_in_ipv6_for_an_encrypted_network_is_dropped() {
 fn where_the_tunnel_is_too_small_for_ipv6_nothing_of_an_encrypted_network_is_sent() {
     let bed = new("small6");
     for node in &bed.nodes {
-        // Enough for the open tunnel; what is sealed has 110 bytes less, and IPv6 needs 1,280.
+        // Large enough for the plain tunnel. The encrypted tunnel's MTU is 110 bytes below the link's, which
+        // is under IPv6's minimum of 1,280.
         node.run("ip link set eth0 mtu 1350");
     }
     let _programs = seal(&bed);

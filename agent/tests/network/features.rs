@@ -1,4 +1,4 @@
-//! What a kernel lacks is found out without a trace.
+//! Tests that kernel feature detection leaves the kernel's state unchanged.
 
 use shoal_agent::network::features::Feature;
 use shoal_agent::network::kernel::Kernel as _;
@@ -13,7 +13,7 @@ fn a_kernel_is_asked_for_what_it_lacks_and_stays_as_it_is() {
         let before = run(look);
         let kernel = Linux::open().expect("netlink");
         let lacking = kernel.lacking().await;
-        // The tests beside this one use all the rest.
+        // Only bridge filtering may be missing. The other network tests need all remaining features.
         let known = |feature: &Feature| *feature == Feature::Fence;
         assert!(lacking.iter().all(known), "{lacking:?}");
         assert_eq!(run(look), before);

@@ -1,4 +1,5 @@
-//! Hosts that differ from a plain one: behind NAT, with a VPN's routing rules, upgraded in place, or with leftover bridges.
+//! Tests of unusual hosts: behind NAT, with a VPN's routing rules, upgraded in place, or with leftover
+//! bridges.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};

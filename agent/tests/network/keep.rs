@@ -1,5 +1,5 @@
-//! The keeper over a real kernel: what is taken away comes back by itself, a new port is set before its task can send,
-//! and connections to a task that is no more end.
+//! Tests of the network reconciler against a real kernel. It restores deleted objects, isolates a new bridge
+//! port before its task can send, and deletes the conntrack entries of removed tasks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use shoal_agent::network::view::View;
 use crate::alone::{alone, run};
 use crate::sample::{HOST, host, network, others_are_there, serve, view};
 
-/// Nothing is looked at but for a reason.
+/// Timings with an hour between periodic resyncs, so that only events trigger a pass.
 pub(crate) const PACE: Pace = Pace {
     look_ms: 3_600_000,
     pause_ms: 100,
@@ -23,14 +23,14 @@ pub(crate) const PACE: Pace = Pace {
     retry_max_ms: 400,
 };
 
-/// A keeper whose kernel is as the view says.
+/// Starts a reconciler and waits until it has applied `view`.
 async fn kept(kernel: &Arc<Linux>, view: &View) -> Keeper {
     let (keeper, _task) = Keeper::start(kernel.clone(), PACE);
     keep(&keeper, view, 1).await;
     keeper
 }
 
-/// Asks for a view of that index, and waits until the kernel is as it says.
+/// Submits `view` with this index and waits until the reconciler has applied it.
 pub(crate) async fn keep(keeper: &Keeper, view: &View, index: u64) {
     keeper.wish(Wish::Keep {
         view: Arc::new(view.clone()),
@@ -44,7 +44,7 @@ pub(crate) async fn keep(keeper: &Keeper, view: &View, index: u64) {
     assert!(waited, "{:?}", keeper.kept().borrow());
 }
 
-/// Waits until the kernel is as the view says; answers how long that took.
+/// Waits until the kernel matches `view`, and returns the elapsed time.
 async fn mended(kernel: &Linux, view: &View, harm: &str) -> Duration {
     let start = Instant::now();
     loop {
@@ -181,7 +181,7 @@ fn a_connection_that_is_over_is_left_to_the_kernel() {
             1,
             "its port may be in use again, with the same name, before the word to end it arrives"
         );
-        // Many are asked for at once.
+        // Repeat with many addresses in one request.
         let more = (1..=8).map(|host| std::net::Ipv4Addr::new(10, 128, 9, host));
         gone.gone.extend(more.map(std::net::IpAddr::from));
         let again = std::net::TcpStream::connect(to).expect("it is accepted");

@@ -1,5 +1,5 @@
-//! A real kernel's network for this crate's tests, in network namespaces of each test's own. They need root, `ip`,
-//! `nft`, `unshare`, `curl`, `tcpdump` and `busybox`.
+//! Network integration tests against the real kernel. Each test runs in its own network namespaces. They
+//! require root, `ip`, `nft`, `unshare`, `curl`, `tcpdump` and `busybox`.
 
 mod alone;
 mod beside;

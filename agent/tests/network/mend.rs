@@ -1,4 +1,5 @@
-//! The kernel becomes what a node is told, whatever somebody did to it, and nothing of others is touched.
+//! Tests that one reconcile pass brings the kernel to the desired state after any drift, without touching
+//! objects that belong to other software.
 
 use shoal_agent::network::difference::difference;
 use shoal_agent::network::kernel::linux::Linux;
@@ -50,7 +51,8 @@ fn whatever_is_deleted_is_back_after_one_round() {
     });
 }
 
-/// A tunnel goes with the device below it, at any moment between the look and the step.
+/// Deleting the underlying device also deletes the tunnel, which can happen between reading the kernel's
+/// state and applying an operation.
 #[test]
 fn a_tunnel_that_went_meanwhile_is_removed_without_a_word() {
     alone(async || {
@@ -59,7 +61,7 @@ fn a_tunnel_that_went_meanwhile_is_removed_without_a_word() {
         mend(&kernel, &view()).await;
         run("ip link del shlvx");
         let step = Op::RemoveDevice(Lane::Open);
-        // By the index that it had, and by its name.
+        // The first attempt uses the cached interface index, and the second uses the name.
         for _ in 0..2 {
             kernel.apply(&step).await.expect("it is gone");
         }

@@ -1,5 +1,5 @@
-//! Names over a real kernel: what a container sends to port 53 of its gateway finds the agent's port, by UDP and TCP,
-//! beside a resolver of the host that holds port 53 on all addresses.
+//! DNS tests against a real kernel. A container's UDP and TCP queries to port 53 of its gateway are
+//! redirected to the agent's port, even if a resolver on the host has bound port 53 on all addresses.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
@@ -20,12 +20,12 @@ use tokio::task::spawn_blocking;
 use crate::alone::{Space, alone, run, until};
 use crate::sample::{HOST, end, host, mend, network, node, published, service, view};
 
-/// Of the sample's first node on its network.
+/// The gateway of the sample network on the first node.
 pub(crate) const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 128, 128, 16);
 const VIRTUAL_IP: Ipv4Addr = Ipv4Addr::new(10, 128, 0, 7);
 pub(crate) const TASK: Ipv4Addr = Ipv4Addr::new(10, 128, 8, 1);
 
-/// The service `web` with the task `TASK` on this node.
+/// Returns a view with the service `web` and its task at `TASK` on this node.
 pub(crate) fn cluster() -> View {
     let mut view = view();
     let mut web = published(network(), VIRTUAL_IP, &[]);
@@ -38,7 +38,7 @@ pub(crate) fn cluster() -> View {
     view
 }
 
-/// A container on the network's bridge.
+/// Creates a container that is attached to the sample network's bridge.
 pub(crate) fn container(port: &str, address: Ipv4Addr) -> Space {
     let container = Space::new();
     let (bridge, pid) = (ours::bridge(network()), container.pid());
@@ -51,7 +51,7 @@ pub(crate) fn container(port: &str, address: Ipv4Addr) -> Space {
     container
 }
 
-/// A question about the addresses of a name, and what came back by TCP.
+/// Sends an A query for `name` over TCP and returns the raw response.
 fn ask_by_stream(name: &str) -> Vec<u8> {
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
@@ -76,7 +76,8 @@ fn ask_by_stream(name: &str) -> Vec<u8> {
 fn port_53_of_a_gateway_is_the_agents_for_containers_alone() {
     alone(async || {
         host();
-        // It shares with nobody, whatever the agent asks for.
+        // Simulate a host resolver that binds port 53 exclusively, so the agent cannot share the port with
+        // any socket option.
         let _datagrams = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53)).expect("port 53 by UDP");
         let theirs = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 53)).expect("port 53 by TCP");
         let view = cluster();
@@ -98,7 +99,8 @@ fn port_53_of_a_gateway_is_the_agents_for_containers_alone() {
         });
         asked.await.expect("it asks");
         assert_eq!(*dns.problems().borrow(), [].into());
-        // The host's own calls of that port are not touched, nor was the resolver ever called.
+        // The host's own connections to port 53 are not redirected. This one is the first that the host
+        // resolver accepts, so no container query reached it.
         let own = TcpStream::connect((GATEWAY, 53)).expect("the host's resolver");
         let (_, caller) = theirs.accept().expect("it is called");
         assert_eq!(caller, own.local_addr().expect("bound"));
@@ -132,7 +134,8 @@ fn a_container_started_by_hand_finds_services_by_the_hosts_resolver() {
             until("an answer", || ask(&hand, "198.51.100.53").is_ok());
             let told = ask(&hand, "198.51.100.53").expect("an answer");
             assert!(told.contains(&format!("Address: {VIRTUAL_IP}")), "{told}");
-            // Whom else it asks, and whom tasks ask for when the agent is silent, is left alone: nobody here.
+            // Queries are not redirected if they go to another resolver, or if they are a task's fallback to
+            // the host's resolver. Neither server exists here, so both lookups fail.
             assert!(ask(&hand, "198.51.100.54").is_err());
             assert!(ask(&task, "198.51.100.53").is_err());
         });
@@ -158,7 +161,7 @@ fn a_door_waits_for_the_address_of_its_bridge() {
         spawn_blocking(move || until("an answer", || ask(&asking).is_ok()))
             .await
             .expect("it asks");
-        // The Engine may make its bridge anew.
+        // The Engine may recreate the bridge.
         let bridge = ours::bridge(network());
         run(&format!(
             "ip link del {bridge} && ip link add {bridge} type bridge && ip addr add {GATEWAY}/16 dev {bridge}

@@ -1,4 +1,5 @@
-//! What packets do on two nodes that were made what their views say: hosts and containers are network namespaces.
+//! End-to-end traffic tests on two nodes that are configured from their network views. Hosts and containers
+//! are network namespaces.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -24,8 +25,13 @@ pub(crate) fn address(n: u8, host: u8) -> Ipv4Addr {
     [10, 128, n * 16, host].into()
 }
 
-/// Two nodes and a client on one switch; network 1 with a task of service 1 and a plain container on each node, network
-/// 2 with a plain container on the first.
+/// A test bed of two nodes and an external client on one switch. On network 1, each node has a task of
+/// service 1 and a plain container. On network 2, the first node has a plain container.
+///
+/// ```text
+/// client (10.99.0.99) --- switch --+-- node 1 (10.99.0.11): task1, caller1, stranger (network 2)
+///                                  +-- node 2 (10.99.0.12): task2, caller2
+/// ```
 pub(crate) struct Bed {
     pub(crate) switch: Space,
     pub(crate) nodes: Vec<Space>,
@@ -84,12 +90,12 @@ impl Bed {
         ));
     }
 
-    /// The networks' bridges on a node, as an Engine makes them.
+    /// Creates the networks' bridges on a node, as the Engine would.
     fn bridges(&self, at: usize) {
         for n in [1, 2] {
             let bridge = ours::bridge(network(n));
             let gateway = block(n, at).first();
-            // One that is made without a link address changes it with its ports.
+            // Set a fixed MAC address. Without one, a bridge changes its address as ports come and go.
             let link = format!("02:42:0a:80:0{n}:0{at}");
             self.nodes[at].run(&format!(
                 "ip link add {bridge} address {link} type bridge && ip addr add {gateway}/20 dev {bridge} && ip link set {bridge} up"
@@ -97,7 +103,7 @@ impl Bed {
         }
     }
 
-    /// A container on a node and a network.
+    /// Creates a container on node `at` and network `n`.
     fn contain(&mut self, name: &'static str, at: usize, n: u8, host: u8) {
         let container = Space::new();
         let bridge = ours::bridge(network(n));
@@ -113,7 +119,7 @@ impl Bed {
         self.containers.insert(name, container);
     }
 
-    /// Answers with the task's name and the caller's address.
+    /// Starts an HTTP server in a task that responds with the task's name and the client's address.
     fn serve(&mut self, task: &'static str) {
         let scripts = self.dir.join(task).join("cgi-bin");
         std::fs::create_dir_all(&scripts).expect("directory");
@@ -132,12 +138,12 @@ impl Bed {
         });
     }
 
-    /// Makes both nodes what a cluster with these ready tasks says.
+    /// Configures both nodes for a cluster in which the given tasks are ready.
     pub(crate) fn settle(&self, ready: &[&str]) {
         self.settle_as(ready, cluster);
     }
 
-    /// The same in a cluster of another kind.
+    /// Like `settle`, but builds each node's view with `of`.
     pub(crate) fn settle_as(&self, ready: &[&str], of: impl Fn(usize, &[&str]) -> View) {
         for (at, space) in self.nodes.iter().enumerate() {
             let view = of(at, ready);
@@ -198,7 +204,8 @@ pub(crate) fn ask(from: &Space, at: &str) -> Result<String, String> {
     ))
 }
 
-/// Calls often, each of which works: who answered, and whom they saw.
+/// Makes 24 requests, all of which must succeed. Returns the tasks that responded and the client addresses
+/// that they saw.
 #[track_caller]
 pub(crate) fn answers(from: &Space, at: &str) -> (BTreeSet<String>, BTreeSet<String>) {
     let (mut who, mut saw) = (BTreeSet::new(), BTreeSet::new());
@@ -221,7 +228,7 @@ pub(crate) fn both() -> BTreeSet<String> {
     ["task1", "task2"].map(str::to_owned).into()
 }
 
-/// A story on hosts whose bridges leave the ruleset alone, and on others.
+/// Runs a scenario twice, with bridge netfilter (`bridge-nf-call-iptables`) off and on.
 pub(crate) fn with_either_bridging(name: &str, story: impl Fn(Bed)) {
     for bridging in [Bridging::Plain, Bridging::Filtered] {
         println!("{bridging:?}");
@@ -291,7 +298,7 @@ fn a_connection_to_a_task_is_forgotten_soon_after_its_end() {
         answers(&bed.client, "10.99.0.11:8001");
         answers(&bed.nodes[1], "127.0.0.1:8001");
         for node in &bed.nodes {
-            // The kernel's own time is two minutes.
+            // The kernel's default `TIME_WAIT` timeout is two minutes.
             until("the last connection to be forgotten", || {
                 !node.run("cat /proc/net/nf_conntrack").contains("TIME_WAIT")
             });

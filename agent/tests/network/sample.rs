@@ -1,4 +1,4 @@
-//! A cluster of three nodes seen from the first, and the host that it runs on.
+//! Fixtures: the first node's view of a three-node cluster, and that node's host.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -38,7 +38,7 @@ pub(crate) fn subnet(first: impl Into<Ipv4Addr>, prefix: u8) -> Subnet {
     Subnet::around(first.into(), prefix).expect("a length")
 }
 
-/// Three nodes that carry one network.
+/// Returns a view of three nodes that share one network.
 pub(crate) fn view() -> View {
     let peer = |n: u8| Peer {
         number: OverlayNumber::new(n.into()).expect("in range"),
@@ -74,7 +74,7 @@ pub(crate) fn view() -> View {
     }
 }
 
-/// A service on a network, with that virtual IP and those TCP ports.
+/// Returns a service on network `on`, with the virtual IP `at` and the given published TCP ports.
 pub(crate) fn published(on: NetworkId, at: Ipv4Addr, ports: &[(u16, Option<Ipv4Addr>)]) -> Service {
     let ports = ports.iter().map(|(published_port, host_ip)| IngressPort {
         name: String::new(),
@@ -93,7 +93,7 @@ pub(crate) fn published(on: NetworkId, at: Ipv4Addr, ports: &[(u16, Option<Ipv4A
     }
 }
 
-/// A task with one address.
+/// Returns a ready endpoint with one address.
 pub(crate) fn end(of: ServiceId, on: NetworkId, at: Ipv4Addr, node: NodeId) -> Endpoint {
     Endpoint {
         names: Vec::new(),
@@ -107,7 +107,8 @@ pub(crate) fn end(of: ServiceId, on: NetworkId, at: Ipv4Addr, node: NodeId) -> E
     }
 }
 
-/// Gives service `number` that many tasks over the three nodes, a virtual IP and two ports.
+/// Adds service `number` to the view, with a virtual IP, two published ports and `tasks` tasks spread over
+/// the three nodes.
 pub(crate) fn serve(view: &mut View, number: u16, tasks: u16) {
     let [high, low] = number.to_be_bytes();
     for task in 0..tasks {
@@ -125,7 +126,8 @@ pub(crate) fn serve(view: &mut View, number: u16, tasks: u16) {
     view.services.insert(service(number), of);
 }
 
-/// The host: a device with its address, the network's bridge with a port, and things of others.
+/// Sets up the host in the current namespace: an underlay device with the host's address, the network's
+/// bridge with one port, and a route, a rule and a table that belong to other software.
 pub(crate) fn host() {
     let bridge = ours::bridge(network());
     run(&format!(
@@ -138,7 +140,7 @@ pub(crate) fn host() {
     ));
 }
 
-/// What of others must be there to the end.
+/// Asserts that the objects that belong to other software still exist.
 #[track_caller]
 pub(crate) fn others_are_there() {
     let found = run("ip route; ip rule; nft list tables; ip -br link");
@@ -152,12 +154,13 @@ pub(crate) fn others_are_there() {
     }
 }
 
-/// One round; answers its steps. Each works, and a second round has nothing to do.
+/// Runs one reconcile pass and returns its operations. Asserts that all of them succeed and that a second
+/// pass is a no-op.
 pub(crate) async fn mend(kernel: &Linux, view: &View) -> Vec<Op> {
     mend_at(kernel, view, HOST).await
 }
 
-/// The same on another host.
+/// Like `mend`, for the host with the address `host`.
 pub(crate) async fn mend_at(kernel: &Linux, view: &View, host: Ipv4Addr) -> Vec<Op> {
     let found = kernel.look(Some(host)).await.expect("it looks");
     let ops = difference(&desired(view, &found.local), &found);

@@ -1,4 +1,5 @@
-//! Encrypted networks on two nodes, sealed by the program: what packets do, and what somebody on the wire sees.
+//! Tests of encrypted networks on two nodes with userspace WireGuard. They check connectivity and inspect
+//! packet captures for plaintext.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
@@ -24,7 +25,7 @@ pub(crate) fn key(at: usize) -> PrivateKey {
     PrivateKey::from_bytes([u8::try_from(at).expect("small") + 1; 32])
 }
 
-/// The same cluster with its first network encrypted.
+/// Returns the test bed's view with its first network encrypted.
 pub(crate) fn sealed(at: usize) -> View {
     let mut view = cluster(at, &READY);
     view.networks.get_mut(&network(1)).expect("it is there").secrecy = Secrecy::Encrypted;
@@ -62,7 +63,7 @@ pub(crate) fn socket(bed: &Bed, at: usize) -> PathBuf {
     bed.dir.join(format!("node{at}.sock"))
 }
 
-/// Where the agent finds it.
+/// Returns the executable and socket paths of a node's userspace WireGuard.
 pub(crate) fn place(bed: &Bed, at: usize) -> Program {
     let file = PathBuf::from(PROGRAM);
     Program {
@@ -71,7 +72,7 @@ pub(crate) fn place(bed: &Bed, at: usize) -> Program {
     }
 }
 
-/// The program, as the agent starts it.
+/// Starts userspace WireGuard on a node, with the same command as the agent.
 pub(crate) fn program(bed: &Bed, at: usize) -> Running {
     let socket = socket(bed, at);
     let running = bed.nodes[at].start(&format!("{PROGRAM} tunnel shlwg {}", socket.display()));
@@ -79,17 +80,17 @@ pub(crate) fn program(bed: &Bed, at: usize) -> Running {
     running
 }
 
-/// Makes a node what its view says; answers who seals.
+/// Configures WireGuard and the kernel on a node. Returns the WireGuard implementation in use.
 pub(crate) fn settle(bed: &Bed, at: usize) -> Option<Means> {
     settle_with(bed, at, &wish(at))
 }
 
-/// The same with other keys.
+/// Like `settle`, with the given WireGuard configuration.
 pub(crate) fn settle_with(bed: &Bed, at: usize, wish: &Wish) -> Option<Means> {
     settle_as(bed, (at, &sealed(at)), wish)
 }
 
-/// The same with another view.
+/// Like `settle_with`, with the given view.
 pub(crate) fn settle_as(bed: &Bed, (at, view): (usize, &View), wish: &Wish) -> Option<Means> {
     let place = place(bed, at);
     bed.nodes[at].within(async || {
@@ -102,7 +103,7 @@ pub(crate) fn settle_as(bed: &Bed, (at, view): (usize, &View), wish: &Wish) -> O
     })
 }
 
-/// What passes between the nodes, until it is dropped.
+/// A tcpdump capture of the traffic between the nodes. It stops on drop.
 pub(crate) struct Capture {
     file: PathBuf,
     running: Running,
@@ -115,7 +116,7 @@ impl Capture {
             "tcpdump -q -U -i p11 -s 0 -w {} 2>/dev/null",
             file.display()
         ));
-        // The file's head is written when it listens.
+        // tcpdump writes the file header once it is capturing.
         until("somebody listens on the wire", || {
             std::fs::metadata(&file).is_ok_and(|file| file.len() > 0)
         });
@@ -133,7 +134,7 @@ pub(crate) fn shows(wire: &[u8], text: &str) -> bool {
     wire.windows(text.len()).any(|part| part == text.as_bytes())
 }
 
-/// Every call that reaches a task over there: by address, virtual IP and published port.
+/// Asserts that tasks on the other node are reachable by address, virtual IP and published port.
 pub(crate) fn call_everywhere(bed: &Bed) {
     for from in ["caller1", "caller2", "task1", "task2"] {
         assert_eq!(answers(&bed.containers[from], "10.128.16.2").0, both(), "{from}");
@@ -148,7 +149,7 @@ pub(crate) fn call_everywhere(bed: &Bed) {
 #[test]
 fn nobody_on_the_wire_reads_what_an_encrypted_network_sends() {
     let bed = Bed::new("sealed", Bridging::Plain);
-    // The counter-check: in the clear it is read.
+    // Control: without encryption, the capture contains the plaintext.
     bed.settle(&READY);
     let wire = Capture::start(&bed, "clear");
     call_everywhere(&bed);
@@ -167,7 +168,7 @@ fn nobody_on_the_wire_reads_what_an_encrypted_network_sends() {
     );
     assert!(wire.len() > 20_000, "nothing was on the wire");
 
-    // Who calls from outside is seen by tasks on both nodes, whichever was called.
+    // Tasks on both nodes see an external client's address, regardless of the node that it connects to.
     for at in ["10.99.0.11:8001", "10.99.0.12:8001"] {
         let seen = answers(&bed.client, at);
         assert_eq!(seen, (both(), ["10.99.0.99".to_owned()].into()), "{at}");
@@ -221,7 +222,7 @@ fn what_comes_unsealed_for_an_encrypted_network_is_dropped() {
     let _programs = [program(&bed, 0), program(&bed, 1)];
     settle(&bed, 0);
     settle(&bed, 1);
-    // The second node sends as if its network were open.
+    // Make the second node send as if the network were unencrypted.
     let open = |view: &View| -> View {
         let mut view = view.clone();
         for network in view.networks.values_mut() {
@@ -238,7 +239,7 @@ fn what_comes_unsealed_for_an_encrypted_network_is_dropped() {
         ask(&bed.containers["caller2"], "10.128.16.101").is_err(),
         "it came in the clear"
     );
-    // The tunnel for encrypted networks does not listen on the wire either.
+    // The VXLAN port of the encrypted tunnel also drops packets that do not arrive through WireGuard.
     let rules = bed.nodes[0].run("nft list chain ip shoal refuse");
     assert!(
         rules.contains("udp dport 4786 iifname != \"shlwg\" drop"),

@@ -1,5 +1,5 @@
-//! The program that seals lives through what befalls it: another key, a device that somebody removed, a hang, a port that is
-//! taken, a log that nobody reads any more.
+//! Tests that userspace WireGuard recovers from key rotation, a deleted device, a hung process, a port
+//! conflict and a closed log pipe.
 
 use std::net::UdpSocket;
 use std::process::{Command, Stdio};
@@ -14,7 +14,7 @@ use crate::alone::until;
 use crate::packets::{Bed, ask};
 use crate::sealed::{PROGRAM, call_everywhere, key, place, settle, settle_with, socket, wish};
 
-/// The programs that were started on the way end with it.
+/// Stops the WireGuard processes of both nodes on drop.
 struct Ended<'a>(&'a Bed);
 
 impl Drop for Ended<'_> {
@@ -28,7 +28,7 @@ impl Drop for Ended<'_> {
     }
 }
 
-/// The wish of a node after so many changes of all keys.
+/// Returns a node's WireGuard configuration after `times` rotations of all keys.
 fn turned(at: usize, times: usize) -> Wish {
     let mut wish = wish(at);
     wish.key = key(2 * times + at);
@@ -40,7 +40,7 @@ fn turned(at: usize, times: usize) -> Wish {
 #[test]
 fn what_is_opened_is_gathered_before_it_goes_on() {
     let bed = Bed::new("gathered", Bridging::Plain);
-    // The settings of its own devices, as a host has them.
+    // Mount a new sysfs, so that `/sys/class/net` shows this namespace's devices as it would on a real host.
     let own = |command: &str| format!("unshare --mount sh -c 'mount -t sysfs sysfs /sys && {command}'");
     let socket = socket(&bed, 0).display().to_string();
     let node = &bed.nodes[0];
@@ -77,7 +77,7 @@ fn a_device_that_somebody_removes_is_made_again_with_its_port() {
     settle(&bed, 1);
     for _ in 0..5 {
         settle(&bed, 0);
-        // The program sees that only later.
+        // The WireGuard process notices the deletion only after a delay.
         bed.nodes[0].run("ip link delete shlwg");
     }
     settle(&bed, 0);

@@ -1,4 +1,5 @@
-//! What many endpoints cost the keeper: printed, and bounded so that a step that grows with all of them is seen.
+//! Scale tests of the network reconciler. They print timings and bound the work, to catch a step that grows
+//! with the total number of endpoints.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use crate::alone::alone;
 use crate::keep::{PACE, keep};
 use crate::sample::{host, mend, serve, view};
 
-/// Services with ten tasks each.
+/// The service counts to test. Each service has ten tasks.
 const SERVICES: [u16; 3] = [10, 100, 1_000];
 
 #[test]

@@ -1,5 +1,5 @@
-//! WireGuard's text over a socket, by which programs that seal are set and asked (the cross-platform interface of
-//! wireguard.com). Texts are pure; `ask` alone speaks.
+//! Client for WireGuard's cross-platform userspace API (UAPI), the text protocol that configures a userspace
+//! WireGuard process over a Unix socket. Encoding and parsing are pure; only `ask` performs I/O.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -12,34 +12,35 @@ use tokio::net::UnixStream;
 
 use super::{Change, PrivateKey, Seen, SeenPeer};
 
-/// Asks for everything.
+/// Request for the complete device configuration.
 const GET: &str = "get=1\n\n";
-/// Longest wait for an answer.
+/// Timeout of one request and its response.
 const LIMIT_MS: u64 = 2_000;
-/// Largest answer, bytes: some 20,000 peers.
+/// Maximum response size in bytes, enough for about 20,000 peers.
 const ANSWER_MAX: u64 = 8 << 20;
 
-/// Why a program did not do as it was told.
+/// A failed UAPI request.
 #[derive(Debug, thiserror::Error)]
 pub enum UapiError {
-    /// Nobody listens, or the talk ended early.
+    /// The socket has no listener, or the connection closed early.
     #[error("the program that seals does not answer")]
     Io(#[from] std::io::Error),
-    /// It takes too long.
+    /// The request timed out.
     #[error("the program that seals did not answer within {LIMIT_MS} ms")]
     Slow,
-    /// It said no.
+    /// The process rejected the request with this errno.
     #[error("the program that seals refused: error {0}")]
     Refused(String),
-    /// Nobody understands that.
+    /// The response is malformed. Holds the name of the offending field but not its value, which may be a
+    /// private key.
     #[error("the program that seals answered what is no answer: {0:?}")]
     Unclear(String),
 }
 
-/// How the program behind a socket is set; says the change first, if there is one.
+/// Applies `change`, if given, and returns the current configuration of the WireGuard process at `socket`.
 ///
 /// # Errors
-/// When it does not answer, or refuses.
+/// Fails if the process does not respond, rejects the request or sends a malformed response.
 pub async fn ask(socket: &Path, change: Option<&Change>) -> Result<Seen, UapiError> {
     if let Some(change) = change {
         read(&talk(socket, &set(change)).await?)?;
@@ -51,7 +52,7 @@ async fn talk(socket: &Path, words: &str) -> Result<String, UapiError> {
     let talk = async {
         let mut stream = UnixStream::connect(socket).await?;
         stream.write_all(words.as_bytes()).await?;
-        // It answers and then sees that there is no more to come.
+        // The server responds, reads EOF and closes the connection, which ends the read below.
         stream.shutdown().await?;
         let mut answer = String::new();
         stream.take(ANSWER_MAX).read_to_string(&mut answer).await?;
@@ -105,7 +106,7 @@ fn read(answer: &str) -> Result<Seen, UapiError> {
                     .ok_or_else(unclear)?;
                 about(peer, name, value).ok_or_else(unclear)?;
             }
-            // More is said than we ask for.
+            // Ignore unused fields, such as traffic counters.
             _ => {}
         }
     }
