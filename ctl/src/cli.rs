@@ -1,4 +1,4 @@
-//! The command line as a whole: global options, and which noun does what.
+//! The top level of the `shoal` command line: global options and dispatch to the subcommands.
 
 use clap::{CommandFactory as _, Parser, Subcommand};
 
@@ -19,96 +19,96 @@ use crate::session::Session;
     arg_required_else_help = true
 )]
 pub struct Cli {
-    /// Manager to ask: HOST:PORT with the context's certificate, or unix:///PATH
-    // Not global, as in Docker: after the verb, `service create --host` is a line of the hosts file.
+    /// Manager to connect to: HOST:PORT (uses the context's certificate) or unix:///PATH
+    // Not a global option, as in Docker, because `service create --host` adds an entry to `/etc/hosts`.
     #[arg(long, env = "SHOAL_HOST", value_name = "ADDR")]
     pub host: Option<String>,
     /// Context to use instead of the current one
     #[arg(long, global = true, value_name = "NAME", display_order = 900)]
     pub context: Option<String>,
-    /// Read what the manager that is asked has, even while no manager leads; how old it may be is told
+    /// Allow stale reads without quorum; prints their age
     #[arg(long, global = true)]
     pub stale: bool,
     #[command(subcommand)]
-    /// What to do.
+    /// The subcommand to run.
     pub noun: Noun,
 }
 
-/// What a command is about.
+/// The top-level subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Noun {
-    /// The cluster as a whole: status, join tokens, upgrades, backups
+    /// Manage the cluster: status, join tokens, upgrades, backups
     #[command(subcommand)]
     Cluster(cluster::Command),
-    /// Nodes of the cluster
+    /// Manage nodes
     #[command(subcommand)]
     Node(node::Command),
-    /// Services
+    /// Manage services
     #[command(subcommand)]
     Service(service::Command),
-    /// Stacks of services from Compose files
+    /// Manage stacks of services from Compose files
     #[command(subcommand)]
     Stack(stack::Command),
-    /// Run a command beside a task, in its container, on whichever node that is
+    /// Run a command in a task's container, on any node
     #[command(after_help = exec::HELP)]
     Exec(exec::ExecArgs),
-    /// Show what tasks use: CPU, memory, network; live on a terminal
+    /// Display the CPU, memory and network usage of tasks; updates live on a terminal
     #[command(after_help = top::HELP)]
     Top(top::TopArgs),
-    /// Run one task to its end, with its output here and its exit code
+    /// Run a one-off task, stream its output and exit with its exit code
     #[command(after_help = run::HELP)]
     Run(Box<run::RunArgs>),
-    /// Say why a task, a service or a node is as it is, and what would help
+    /// Explain the state of a task, service or node, and suggest fixes
     #[command(after_help = why::HELP)]
     Why(why::WhyArgs),
-    /// Show what happens in the cluster, and what happened
+    /// Show live and past cluster events
     #[command(after_help = events::HELP)]
     Events(events::EventsArgs),
-    /// Say what would happen if nodes were lost or drained; nothing is changed
+    /// Simulate losing or draining nodes, without changing the cluster
     #[command(after_help = simulate::HELP)]
     Simulate(simulate::SimulateArgs),
-    /// Have running tasks move where they would be placed today, so that the load is even
+    /// Move running tasks to even out the load across nodes
     #[command(after_help = rebalance::HELP)]
     Rebalance(rebalance::RebalanceArgs),
-    /// Networks
+    /// Manage networks
     #[command(subcommand)]
     Network(network::Command),
-    /// Secrets
+    /// Manage secrets
     #[command(subcommand)]
     Secret(content::Command),
-    /// Configs
+    /// Manage configs
     #[command(subcommand)]
     Config(content::Command),
-    /// Volumes: the data that tasks keep on their nodes
+    /// Manage the volumes on the nodes
     #[command(subcommand)]
     Volume(volume::Command),
-    /// Credentials for registries, kept in the cluster
+    /// Manage the registry credentials stored in the cluster
     #[command(subcommand)]
     Registry(registry::Command),
-    /// Clusters this workstation knows
+    /// Manage this workstation's connections to clusters
     #[command(subcommand)]
     Context(context::Command),
-    /// Print the versions of this client and of the managers
+    /// Show the client and manager versions
     Version(version::VersionArgs),
-    /// Print the script that completes words, and names of the cluster, in a shell
+    /// Generate a shell script that completes commands, flags and object names
     #[command(after_help = completion::HELP)]
     Completion(completion::CompletionArgs),
-    /// Say what could stand at the end of a line
+    /// Print the completion candidates for a partial command line
     #[command(name = "__complete", hide = true)]
     Complete(completion::CompleteArgs),
 }
 
 impl Cli {
-    /// Whether the command sees an interruption to its end itself: it has something to take away first.
+    /// Returns whether the command handles interrupts itself, because it must clean up before it exits.
     #[must_use]
     pub const fn minds_interruption(&self) -> bool {
         matches!(self.noun, Noun::Run(_))
     }
 
-    /// Carries the command out.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What stopped it; [`crate::exit::of`] says the exit code.
+    /// Returns the command's error. [`crate::exit::of`] maps it to an exit code.
     pub async fn run(self) -> anyhow::Result<Exit> {
         if self.stale && !self.noun.only_reads() {
             let message = "--stale is for commands that only read: status, ls, ps, inspect, services, history, why, version";
@@ -150,7 +150,8 @@ impl Cli {
 }
 
 impl Noun {
-    /// Whether a command asks for what every manager holds, and for nothing else.
+    /// Returns whether the command only reads replicated state, so that any manager can serve it with
+    /// `--stale`.
     const fn only_reads(&self) -> bool {
         match self {
             Self::Cluster(command) => matches!(command, cluster::Command::Status(_)),
@@ -207,7 +208,7 @@ mod tests {
 
     use super::Cli;
 
-    /// Adds the commands that take something by its place, and show no example of it.
+    /// Collects the commands that take positional arguments but have no example in their help.
     fn without_example(command: &Command, path: &str, found: &mut Vec<String>) {
         for verb in command.get_subcommands().filter(|verb| !verb.is_hide_set()) {
             without_example(verb, &format!("{path} {}", verb.get_name()), found);

@@ -1,8 +1,8 @@
-//! The only place of the command line that reads the time.
+//! The CLI's only access to the system clock.
 
 use shoal_proto::time::Timestamp;
 
-/// This workstation's clock.
+/// Returns the current wall-clock time.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "the one place that reads the time")]
 pub(crate) fn now() -> Timestamp {
@@ -12,7 +12,7 @@ pub(crate) fn now() -> Timestamp {
     Timestamp::from_ms(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// A new request id: unique without asking anybody.
+/// Generates a request ID from the time and random bits, so it is unique without coordination.
 #[must_use]
 pub(crate) fn request_id() -> String {
     shoal_proto::id::RequestId::new(now(), rand::random()).to_string()

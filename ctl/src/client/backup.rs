@@ -1,4 +1,4 @@
-//! Calls for upgrades, backups and the pause after a restore.
+//! RPCs for finishing an upgrade, backing up the cluster and resuming scheduling after a restore.
 
 use futures::{Stream, StreamExt as _};
 use shoal_proto::wire;
@@ -7,10 +7,10 @@ use super::{Cluster, explain};
 use crate::clock::request_id;
 
 impl Cluster {
-    /// Raises the cluster to the newest level.
+    /// Raises the cluster to the newest compatibility level.
     ///
     /// # Errors
-    /// When a manager is older or unreachable.
+    /// Fails if a manager runs an older version or is unreachable.
     pub async fn finish_upgrade(&mut self) -> anyhow::Result<()> {
         let request = wire::FinishUpgradeRequest {
             request_id: request_id(),
@@ -20,10 +20,10 @@ impl Cluster {
             .map(drop)
     }
 
-    /// The plaintext of a backup in chunks, each with the size of the whole.
+    /// Streams an unencrypted backup. Each item is a chunk and the backup's total size in bytes.
     ///
     /// # Errors
-    /// When no manager leads.
+    /// Fails if there is no leader.
     pub async fn backup(
         &mut self,
     ) -> anyhow::Result<impl Stream<Item = anyhow::Result<(Vec<u8>, u64)>> + use<>> {
@@ -39,10 +39,10 @@ impl Cluster {
         }))
     }
 
-    /// Ends the pause after a restore.
+    /// Resumes scheduling after a restore.
     ///
     /// # Errors
-    /// When a node has not reconnected and `force` is not set.
+    /// Fails if a node has not reconnected and `force` is not set.
     pub async fn resume(&mut self, force: bool) -> anyhow::Result<()> {
         let request = wire::ResumeSchedulingRequest {
             request_id: request_id(),

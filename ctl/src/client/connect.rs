@@ -1,4 +1,5 @@
-//! Finds a manager that answers: the address given, the context's managers in random order, or the local socket.
+//! Connects to a manager: the `--host` address, one of the context's managers in random order, or the local
+//! socket. Also keeps the context's certificate and manager list up to date.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,31 +17,31 @@ use crate::clock;
 use crate::context::Contexts;
 use crate::exit::{Ends, Exit};
 
-/// Where a manager on the same host listens for root.
+/// Path of the local manager's Unix socket, which is reserved for root.
 pub const LOCAL_SOCKET: &str = "/run/shoal/manager.sock";
 
-/// Which cluster is meant.
+/// The cluster endpoint to connect to.
 #[derive(Debug, Clone)]
 pub enum Target {
-    /// A manager's own socket.
+    /// A manager's Unix socket.
     Socket(PathBuf),
-    /// Managers of a context; `only` when one address was named.
+    /// The managers of a context, over mTLS.
     Context {
-        /// Name, for messages.
+        /// The context's name, for messages.
         name: String,
-        /// Certificate, root and addresses.
+        /// The directory with the certificate, root CA and manager addresses.
         folder: Folder,
-        /// Ask this one and no other.
+        /// The `--host` address. If set, no other manager is tried.
         only: Option<String>,
     },
 }
 
-/// How much is done to reach a manager.
+/// Trades certificate upkeep against connection latency.
 #[derive(Debug, Clone, Copy)]
 enum Care {
-    /// The certificate is renewed on the way.
+    /// Also renews the certificate if it is due.
     Full,
-    /// Nothing but reaching one, as fast as may be.
+    /// Connects as fast as possible and skips renewal.
     Glimpse,
 }
 
@@ -53,18 +54,19 @@ impl Care {
     }
 }
 
-/// A manager that answered.
+/// An established connection to a manager.
 pub(super) struct Reached {
     pub(super) channel: Channel,
-    /// Where; none for the local socket.
+    /// The manager's address, or `None` for the local socket.
     pub(super) address: Option<String>,
 }
 
 impl Target {
-    /// In order: `host` (`--host` or `SHOAL_HOST`), the context named or current, the local socket.
+    /// Resolves the target. In order of precedence: `host` (`--host` or `SHOAL_HOST`), the named or current
+    /// context, the local socket.
     ///
     /// # Errors
-    /// When what is named does not exist, or nothing is there at all.
+    /// Fails if the named context does not exist, or if there is neither a context nor a local socket.
     pub fn find(host: Option<&str>, context: Option<&str>) -> anyhow::Result<Self> {
         match Self::socket(host) {
             Some(socket) => Ok(socket),
@@ -79,7 +81,7 @@ impl Target {
     ) -> anyhow::Result<Self> {
         match contexts {
             Ok(contexts) => Self::find_in(&contexts, host, context),
-            // A timer of systemd has no home directory, and means the manager of its host.
+            // A systemd timer has no home directory and therefore no contexts. Use the local manager.
             Err(_no_home) if host.is_none() && context.is_none() => Self::local(),
             Err(no_home) => Err(no_home),
         }
@@ -90,10 +92,10 @@ impl Target {
         Some(Self::Socket(PathBuf::from(path)))
     }
 
-    /// As [`Target::find`], among these contexts.
+    /// Like [`Target::find`], but uses the given contexts.
     ///
     /// # Errors
-    /// As [`Target::find`].
+    /// Same as [`Target::find`].
     pub fn find_in(contexts: &Contexts, host: Option<&str>, context: Option<&str>) -> anyhow::Result<Self> {
         if let Some(socket) = Self::socket(host) {
             return Ok(socket);
@@ -116,7 +118,7 @@ impl Target {
         Self::local()
     }
 
-    /// The manager of this host.
+    /// Returns the local manager's socket, if it exists.
     fn local() -> anyhow::Result<Self> {
         let socket = PathBuf::from(LOCAL_SOCKET);
         if socket.exists() {
@@ -129,16 +131,17 @@ impl Target {
         ))
     }
 
-    /// A manager that answers; the one at `again` is asked last. A context's certificate past its half life is renewed on
-    /// the way.
+    /// Connects to a manager, trying the address `again` last. Renews the context's certificate if it is past
+    /// half its lifetime.
     ///
     /// # Errors
-    /// When no manager answers (exit code 6), each tried one named with its reason.
+    /// Fails with exit code 6 if no manager responds. The message has the error for each address.
     pub(super) async fn connect(&self, again: Option<&str>) -> anyhow::Result<Reached> {
         self.reach(again, Care::Full).await
     }
 
-    /// A manager that answers, for somebody who cannot wait: says nothing, and leaves the context as it is.
+    /// Connects with minimal latency, for shell completion. Prints no warnings and does not modify the
+    /// context.
     pub(super) async fn glimpse(&self) -> anyhow::Result<Reached> {
         self.reach(None, Care::Glimpse).await
     }
@@ -157,7 +160,8 @@ impl Target {
         }
     }
 
-    /// Renews a context that holds other roots than these, over a connection that was made while they were believed.
+    /// Renews the context's certificate if its root CAs differ from `roots_pem`. `channel` was authenticated
+    /// with the old roots.
     pub(super) async fn follow_roots(
         &self,
         channel: &Channel,
@@ -173,8 +177,9 @@ impl Target {
         Ok(())
     }
 
-    /// Keeps the cluster's list of managers with the context, for the day when the one it was made with is gone. The
-    /// address that was `reached` stays: it may be the only one that this workstation can use.
+    /// Saves the cluster's manager list in the context, so that the context outlives the manager it was
+    /// created with. The list always includes `reached`, which may be the only address that works from this
+    /// workstation.
     pub(super) fn keep_managers(&self, told: &str, reached: Option<&str>) {
         let Self::Context { name, folder, .. } = self else {
             return;
@@ -216,7 +221,7 @@ async fn connect_socket(path: &std::path::Path) -> anyhow::Result<Reached> {
     Err(Ends::with(Exit::NoManager, text))
 }
 
-/// In random order, so that managers share the load; `again` last.
+/// Shuffles the addresses to spread load across the managers, and moves `again` to the end.
 fn in_turn(mut addresses: Vec<String>, again: Option<&str>) -> Vec<String> {
     addresses.shuffle(&mut rand::rng());
     addresses.sort_by_key(|address| Some(address.as_str()) == again);
@@ -240,7 +245,7 @@ fn same(one: &[String], other: &[String]) -> bool {
     one.len() == other.len() && one.iter().all(|address| other.contains(address))
 }
 
-/// What a context holds.
+/// The membership and credentials stored in a context.
 struct Known {
     membership: Membership,
     credentials: Credentials,
@@ -293,7 +298,7 @@ impl Known {
     }
 }
 
-/// No cluster records operators' keys, so an expired certificate of one cannot renew itself.
+/// Rejects an expired certificate. It cannot be renewed, because the cluster does not record operators' keys.
 fn check_not_expired(name: &str, credentials: &Credentials, now: Timestamp) -> anyhow::Result<()> {
     match now.ms_since(credentials.certificate().not_after()) {
         0 => Ok(()),
@@ -315,10 +320,11 @@ fn in_words(ago_ms: u64) -> String {
     }
 }
 
-/// The command goes on without a renewal that takes longer.
+/// Timeout for a certificate renewal. The command continues without the renewal afterwards.
 const RENEW_WITHIN: Duration = Duration::from_secs(2);
 
-/// A renewal that fails is no reason to fail the command: the certificate still holds, and the next use tries again.
+/// Renews the certificate and only warns on failure. The current certificate is still valid, and the next
+/// command retries.
 async fn try_to_renew(channel: &Channel, folder: &Folder, current: &Credentials, reached: &str) {
     let renewed = tokio::time::timeout(RENEW_WITHIN, renew(channel.clone(), current)).await;
     let Ok(renewed) = renewed else {

@@ -1,4 +1,4 @@
-//! Certificates of contexts: renewed on use, over real TLS, by a manager that is one in name only.
+//! Tests for target selection and for certificate renewal against a fake manager over real TLS.
 
 use std::fs;
 use std::path::PathBuf;
@@ -52,7 +52,7 @@ fn without_a_home_directory_the_manager_of_this_host_is_meant_unless_another_is_
     }
 }
 
-/// What a manager does about a renewal.
+/// How the fake manager responds to a renewal request.
 #[derive(Clone, Copy)]
 enum Manner {
     Renews,
@@ -123,7 +123,7 @@ impl Ca for Manager {
     }
 }
 
-/// A context with a certificate of this age and of this rest of its life, and the manager it knows.
+/// A context with a certificate of a given age and remaining lifetime, and the fake manager it points to.
 struct Workstation {
     _dir: tempfile::TempDir,
     folder: Folder,
@@ -203,11 +203,11 @@ async fn a_certificate_past_half_its_life_is_renewed_when_it_is_used() {
         before.key(),
         "the key is what the holder is known by"
     );
-    // One file took the other's place, and nothing half written is left beside it.
+    // The certificate file was replaced, and no temporary file is left behind.
     assert_eq!(here.files(), files);
     let managers = here.folder.membership(None).unwrap().unwrap().managers;
     assert!(managers.contains(&"10.0.0.2:4600".to_owned()), "{managers:?}");
-    // The fresh one is good, and is not renewed again.
+    // The new certificate is valid and is not renewed again.
     here.target.connect(None).await.unwrap();
     assert_eq!(here.asked.load(Ordering::Relaxed), 1);
 }

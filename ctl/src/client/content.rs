@@ -1,4 +1,4 @@
-//! Calls about secrets, configs, networks and registries.
+//! RPCs for secrets, configs, networks and registry credentials.
 
 use shoal_proto::config::Config;
 use shoal_proto::digest::Digest;
@@ -14,14 +14,14 @@ use super::rows::{
 use super::{Cluster, Credential};
 use crate::clock::request_id;
 
-/// Bytes sent at once when content is uploaded.
+/// Chunk size for uploads.
 const CHUNK_BYTES: usize = 64 << 10;
 
 impl Cluster {
-    /// Uploads the bytes of a secret or config and gives what the next call names them by.
+    /// Uploads the data of a secret or config. Returns the digest by which later requests refer to it.
     ///
     /// # Errors
-    /// When they are too large or no manager answers.
+    /// Fails if the data is too large or no manager responds.
     pub async fn upload(&mut self, bytes: &[u8]) -> anyhow::Result<Digest> {
         let chunks: Vec<_> = bytes
             .chunks(CHUNK_BYTES)
@@ -35,10 +35,10 @@ impl Cluster {
         Ok(answer.digest.parse()?)
     }
 
-    /// Secrets or configs, without their bytes.
+    /// Lists secrets or configs, without their data.
     ///
     /// # Errors
-    /// For an unknown filter, or when no manager answers.
+    /// Fails if a filter is unknown or no manager responds.
     pub async fn contents(
         &mut self,
         kind: ContentKind,
@@ -74,10 +74,11 @@ impl Cluster {
         Ok(rows)
     }
 
-    /// One secret, or one config with its newest bytes, and who uses it.
+    /// Returns a secret or config and the services that use it. A config includes the data of its latest
+    /// version.
     ///
     /// # Errors
-    /// When there is none, or several.
+    /// Fails if `wanted` matches no object or is ambiguous.
     pub async fn content(&mut self, kind: ContentKind, wanted: &str) -> anyhow::Result<ContentRow> {
         let found = self.content_alone(kind, wanted).await?;
         let listed = self.contents(kind, vec![format!("id={}", found.id)]).await?;
@@ -105,10 +106,10 @@ impl Cluster {
         }
     }
 
-    /// Makes a secret or config of bytes that were uploaded.
+    /// Creates a secret or config from previously uploaded data.
     ///
     /// # Errors
-    /// When the name is taken.
+    /// Fails if the name is taken.
     pub async fn create_content(&mut self, kind: ContentKind, spec: &ContentSpec) -> anyhow::Result<Created> {
         let request = wire::CreateContentRequest {
             request_id: request_id(),
@@ -121,10 +122,10 @@ impl Cluster {
         Ok(created(answer.id, answer.index, answer.warnings))
     }
 
-    /// Removes a secret or config that nobody uses.
+    /// Removes a secret or config.
     ///
     /// # Errors
-    /// When it is in use.
+    /// Fails if it is in use.
     pub async fn remove_content(&mut self, kind: ContentKind, wanted: &str) -> anyhow::Result<Created> {
         let request = wire::RemoveRequest {
             request_id: request_id(),
@@ -137,10 +138,10 @@ impl Cluster {
         Ok(created(wanted.to_owned(), done.index, done.warnings))
     }
 
-    /// Networks.
+    /// Lists networks.
     ///
     /// # Errors
-    /// For an unknown filter, or when no manager answers.
+    /// Fails if a filter is unknown or no manager responds.
     pub async fn networks(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<NetworkRow>> {
         let request = wire::ListRequest {
             filters,
@@ -150,10 +151,10 @@ impl Cluster {
         answer.networks.into_iter().map(NetworkRow::read).collect()
     }
 
-    /// One network.
+    /// Looks up a network.
     ///
     /// # Errors
-    /// When there is none, or several.
+    /// Fails if `wanted` matches no network or is ambiguous.
     pub async fn network(&mut self, wanted: &str) -> anyhow::Result<NetworkRow> {
         let request = wire::GetRequest {
             r#ref: wanted.to_owned(),
@@ -162,10 +163,10 @@ impl Cluster {
         NetworkRow::read(self.call(request, async |c, r| c.get_network(r).await).await?)
     }
 
-    /// Makes a network.
+    /// Creates a network.
     ///
     /// # Errors
-    /// When the name is taken or the subnet is none.
+    /// Fails if the name is taken or the subnet is invalid.
     pub async fn create_network(&mut self, spec: &NetworkSpec) -> anyhow::Result<Created> {
         let request = wire::CreateNetworkRequest {
             request_id: request_id(),
@@ -175,10 +176,10 @@ impl Cluster {
         Ok(created(answer.id, answer.index, answer.warnings))
     }
 
-    /// Removes a network that nobody uses.
+    /// Removes a network.
     ///
     /// # Errors
-    /// When it is in use.
+    /// Fails if it is in use.
     pub async fn remove_network(&mut self, wanted: &str) -> anyhow::Result<Created> {
         let request = wire::RemoveRequest {
             request_id: request_id(),
@@ -188,10 +189,10 @@ impl Cluster {
         Ok(created(wanted.to_owned(), done.index, done.warnings))
     }
 
-    /// Registries the cluster has credentials for.
+    /// Lists the registries for which the cluster stores credentials.
     ///
     /// # Errors
-    /// When no manager answers.
+    /// Fails if no manager responds.
     pub async fn registries(&mut self) -> anyhow::Result<Vec<RegistryRow>> {
         let answer = self
             .call(wire::ListRequest::default(), async |c, r| {
@@ -206,10 +207,10 @@ impl Cluster {
         Ok(answer.registries.into_iter().map(row).collect())
     }
 
-    /// Keeps credentials for a registry in the cluster.
+    /// Stores registry credentials in the cluster.
     ///
     /// # Errors
-    /// When no manager answers.
+    /// Fails if no manager responds.
     pub async fn login_registry(&mut self, credential: Credential) -> anyhow::Result<Created> {
         let request = wire::LoginRegistryRequest {
             request_id: request_id(),
@@ -219,10 +220,10 @@ impl Cluster {
         Ok(created(String::new(), done.index, done.warnings))
     }
 
-    /// Forgets the credentials for a registry.
+    /// Deletes the stored credentials for a registry.
     ///
     /// # Errors
-    /// When there are none.
+    /// Fails if there are none.
     pub async fn logout_registry(&mut self, host: &str) -> anyhow::Result<Created> {
         let request = wire::RemoveRequest {
             request_id: request_id(),

@@ -1,4 +1,4 @@
-//! How the nodes reach each other, as the managers gathered it.
+//! The RPC behind `shoal network doctor`: node-to-node connectivity, as collected by the managers.
 
 use shoal_proto::id::NodeId;
 use shoal_proto::reach::Reach;
@@ -7,62 +7,62 @@ use shoal_proto::wire;
 use super::Cluster;
 use super::rows::read;
 
-/// All of it.
+/// A connectivity report for the whole cluster.
 #[derive(Debug, Clone)]
 pub struct Diagnosis {
-    /// In the order of their names.
+    /// The status of each node, sorted by name.
     pub nodes: Vec<NodeSeen>,
-    /// What is wrong, in words.
+    /// Descriptions of the problems found.
     pub findings: Vec<String>,
-    /// Newest index of the cluster's state.
+    /// The latest Raft index of the cluster state.
     pub index: u64,
 }
 
-/// One node.
+/// The network status that one node reported.
 #[derive(Debug, Clone)]
 pub struct NodeSeen {
-    /// Which.
+    /// The node's ID.
     pub id: NodeId,
-    /// Its hostname.
+    /// The node's hostname.
     pub name: String,
-    /// Why it said nothing; empty when it answered.
+    /// Why the node did not respond. Empty if it did.
     pub silent: String,
-    /// Largest packet of its tunnel, bytes; 0: it has none.
+    /// The tunnel's MTU in bytes, or 0 if the node has no tunnel.
     pub tunnel_mtu: u32,
-    /// Who seals what encrypted networks send; empty while nobody does.
+    /// The WireGuard implementation in use: `kernel`, `program` (userspace), or empty for none.
     pub sealed_by: String,
-    /// Newest index that was decided for it and is in force there.
+    /// The Raft index of the latest assignments applied to the node's network.
     pub applied_index: u64,
-    /// More was decided for it.
+    /// Whether the node has assignments that it has not applied yet.
     pub late: bool,
-    /// What it says is wrong.
+    /// The problems that the node reports.
     pub problems: Vec<String>,
-    /// What its host cannot do and only some networks need.
+    /// Optional features that the host lacks. Only some networks need them.
     pub lacks: Vec<String>,
-    /// What its agent keeps in the rules of others.
+    /// The rules that the agent maintains in third-party firewall chains.
     pub kept: Vec<String>,
-    /// What others took away there lately, and its agent put back.
+    /// Network objects that other software recently removed and the agent restored.
     pub mended: Vec<Mended>,
-    /// How it reaches the others.
+    /// Probe results for each of the other nodes.
     pub reaches: Vec<Reach>,
 }
 
-/// Something that was put back.
+/// A network object that the agent restored.
 #[derive(Debug, Clone)]
 pub struct Mended {
-    /// What.
+    /// A description of the object.
     pub what: String,
-    /// How often.
+    /// How many times it was restored.
     pub times: u32,
-    /// Since the last time, milliseconds.
+    /// Milliseconds since the last repair.
     pub ago_ms: u64,
 }
 
 impl Cluster {
-    /// How all nodes reach each other. Takes as long as the slowest agent, at most a few seconds.
+    /// Collects connectivity between all nodes. Waits for the slowest agent, for a few seconds at most.
     ///
     /// # Errors
-    /// When no manager answers.
+    /// Fails if no manager responds.
     pub async fn diagnose_network(&mut self) -> anyhow::Result<Diagnosis> {
         let request = wire::DiagnoseNetworkRequest {};
         let answer = self

@@ -1,4 +1,4 @@
-//! What changed in the cluster, one thing after the other, with how each was before.
+//! The watch stream behind `shoal events`: cluster changes in order, each with the object's previous state.
 
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::config::Config;
@@ -15,12 +15,12 @@ use tonic::Streaming;
 use super::rows::{read, task_row};
 use super::{Cluster, ContentKind, ContentRow, TaskRow};
 
-/// Kinds that are told; revisions are told by the services that run them.
+/// The object kinds to watch. Revisions are omitted because the service events cover them.
 const KINDS: [&str; 9] = [
     "node", "service", "task", "network", "secret", "config", "volume", "stack", "cluster",
 ];
 
-/// One thing as it is or was.
+/// An object's state before or after a change.
 #[derive(Debug, Clone)]
 pub enum Thing {
     /// A node.
@@ -37,58 +37,58 @@ pub enum Thing {
     Volume(Box<Volume>),
     /// A stack.
     Stack(Box<Stack>),
-    /// The cluster's rules.
+    /// The cluster settings.
     Rules(Box<ClusterSpec>),
 }
 
-/// What comes of watching.
+/// An item of the watch stream.
 #[derive(Debug, Clone)]
 pub enum News {
-    /// Something was made, changed or removed.
+    /// An object was created, updated or removed.
     Changed {
-        /// As it was; none for what is new.
+        /// The previous state, or `None` if the object was created.
         before: Option<Thing>,
-        /// As it is; none for what is gone.
+        /// The new state, or `None` if the object was removed.
         after: Option<Thing>,
     },
-    /// The manager observed an election or a change of health.
+    /// The manager observed a leader election or a health change.
     Notice {
         /// `cluster` or `service`.
         kind: String,
         /// The object's name.
         name: String,
-        /// One word, for filters.
+        /// The one-word event name that filters match.
         event: String,
-        /// The event in words.
+        /// A description of the event.
         message: String,
     },
-    /// Events up to this time are no longer kept. Comes first in a watch from the oldest event.
+    /// Events up to this time are no longer retained. Sent first when a watch starts from the oldest event.
     Discarded(Timestamp),
-    /// What happened before this is not kept any more.
+    /// The watch missed events that are no longer retained.
     Missed,
-    /// Nothing more happened up to now.
+    /// The watch has caught up with the current state.
     Current,
 }
 
-/// Where a watch begins.
+/// The starting point of a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Begin {
-    /// Now.
+    /// At the current state.
     Now,
     /// After this Raft index.
     After(u64),
-    /// With the oldest event that is kept.
+    /// At the oldest retained event.
     Oldest,
 }
 
-/// An open watch.
+/// An open watch stream.
 pub struct Events(Streaming<wire::WatchEvent>);
 
 impl Cluster {
-    /// Begins to watch.
+    /// Opens a watch stream.
     ///
     /// # Errors
-    /// When no manager answers.
+    /// Fails if no manager responds.
     pub async fn events(&mut self, from: Begin) -> anyhow::Result<Events> {
         let request = wire::WatchRequest {
             since: match from {
@@ -101,7 +101,7 @@ impl Cluster {
             oldest: from == Begin::Oldest,
             notices: true,
         };
-        // A manager that ignores `notices` still sends every other event.
+        // Skips the compatibility check: a manager that ignores `notices` still sends all other events.
         self.call_with_retries(request, async |c, r| c.watch(r).await)
             .await
             .map(Events)
@@ -109,10 +109,11 @@ impl Cluster {
 }
 
 impl Events {
-    /// What comes next, with its Raft index and time; none when the manager is gone: watch again after the last index.
+    /// Returns the next item with its Raft index and time. Returns `None` if the connection was lost; the
+    /// caller should then reopen the watch after the last index.
     ///
     /// # Errors
-    /// When the answer is not understood.
+    /// Fails if the event cannot be decoded.
     pub async fn next(&mut self) -> anyhow::Result<Option<(u64, Option<Timestamp>, News)>> {
         let Ok(Some(event)) = self.0.message().await else {
             return Ok(None);

@@ -1,4 +1,4 @@
-//! A command beside a task: what is typed goes there, what it says comes here.
+//! The exec RPC: runs a command in a task's container and streams its input and output.
 
 use futures::Stream;
 use futures::StreamExt as _;
@@ -10,44 +10,45 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{Cluster, explain};
 use crate::exit::{Ends, Exit};
 
-/// Pieces that are typed faster than they go out.
+/// Number of requests to buffer when input arrives faster than it can be sent.
 const SAID_MAX: usize = 4;
 
-/// What the operator says to a command. The end of it is the end of the command's input.
+/// A message to a running command. Dropping the sender closes the command's standard input.
 #[derive(Debug)]
 pub enum Said {
-    /// Bytes, at most 64 KiB.
+    /// A chunk of standard input, at most 64 KiB.
     Input(Vec<u8>),
-    /// The terminal has another size.
+    /// The terminal was resized.
     Resize(TerminalSize),
 }
 
-/// What is heard of a command.
+/// A message from a running command.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// It runs: the task's id, and its node.
+    /// The command started. Holds the task ID and the node name.
     Started(String, String),
-    /// It wrote to standard output, or to its terminal.
+    /// A chunk of standard output or terminal output.
     Output(Vec<u8>),
-    /// It wrote to standard error.
+    /// A chunk of standard error.
     ErrorOutput(Vec<u8>),
-    /// It has ended with this code.
+    /// The command exited with this code.
     Ended(u8),
 }
 
-/// A command that runs.
+/// The two streams of a running command.
 pub struct Execution<S> {
-    /// What it is to hear.
+    /// Sends input and resize events to the command.
     pub said: mpsc::Sender<Said>,
-    /// What it says.
+    /// Yields the command's output and exit code.
     pub heard: S,
 }
 
 impl Cluster {
-    /// Runs a command beside a task. It ends when what is heard of it is dropped, unless it is tied to nobody.
+    /// Runs a command in a task's container. Dropping the response stream terminates the command, unless it
+    /// is detached.
     ///
     /// # Errors
-    /// When there is no such task, or its node cannot run the command.
+    /// Fails if the task does not exist or its node cannot run the command.
     pub async fn exec(
         &mut self,
         beside: &str,
@@ -85,7 +86,7 @@ fn heard(down: wire::ExecDown) -> anyhow::Result<Heard> {
         Some(exec_down::Message::Started(started)) => Ok(Heard::Started(started.task_id, started.node_name)),
         Some(exec_down::Message::Output(bytes)) => Ok(Heard::Output(bytes)),
         Some(exec_down::Message::ErrorOutput(bytes)) => Ok(Heard::ErrorOutput(bytes)),
-        // As a shell has it: the last eight bits.
+        // Keep the low eight bits, as a shell does.
         Some(exec_down::Message::ExitCode(code)) => Ok(Heard::Ended((code & 0xff) as u8)),
         None => {
             let message = "the manager says something that this program does not know: it may be newer";

@@ -1,4 +1,4 @@
-//! A certificate authority for tests that signs anything, and whom it signs for.
+//! Test fixtures: a certificate authority and the identities it issues certificates for.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use shoal_proto::time::Timestamp;
 
 pub(crate) const DAY_MS: u64 = 24 * 3_600_000;
 
-/// An authority that signs anything.
+/// A certificate authority that signs any subject and validity period.
 pub(crate) struct House {
     cluster: ClusterId,
     root: Root,

@@ -1,24 +1,24 @@
-//! The images on the nodes.
+//! RPCs that inspect images on the nodes and upload images to them.
 
 use futures::{Stream, StreamExt as _};
 use shoal_proto::wire::{self, send_image_up as up};
 
 use super::{Cluster, Credential, explain};
 
-/// What the nodes know of an image.
+/// The result of inspecting an image on the nodes.
 #[derive(Debug, Clone, Default)]
 pub struct LocalImage {
-    /// Ids of the nodes that have the image or could not be asked.
+    /// IDs of the nodes that have the image or could not be queried.
     pub possible_nodes: Vec<String>,
     /// The paths that the image declares with `VOLUME`.
     pub volumes: Vec<String>,
 }
 
 impl Cluster {
-    /// Asks the ready nodes about an image. With `pull`, one node pulls the image if none has it.
+    /// Inspects an image on the ready nodes. With `pull`, one node pulls the image if none has it.
     ///
     /// # Errors
-    /// When no manager answers, or the managers are too old.
+    /// Fails if no manager responds or the managers are too old for this RPC.
     pub async fn inspect_image(
         &mut self,
         image: &str,
@@ -37,11 +37,11 @@ impl Cluster {
         })
     }
 
-    /// Sends an image to one node, as `docker save` writes it, in pieces of at most 64 KiB. Returns early where the node has
-    /// it.
+    /// Uploads a `docker save` archive to one node, in chunks of at most 64 KiB. Returns early if the node
+    /// already has the image.
     ///
     /// # Errors
-    /// When the node is not there, or its Engine does not take the image.
+    /// Fails if the node is unavailable or its Engine rejects the image.
     pub async fn send_image(
         &mut self,
         image: &str,

@@ -1,29 +1,29 @@
-//! Calls about what guards the cluster: its root and its unlock key.
+//! RPCs for the root CA and the unlock key.
 
 use shoal_proto::wire::{self, autolock_request::Change};
 
 use super::Cluster;
 use crate::clock::request_id;
 
-/// The root certificate, and how far its rotation is.
+/// The root CA certificates and the progress of their rotation.
 #[derive(Debug, Clone, Default)]
 pub struct CaStatus {
-    /// PEM; two during a rotation.
+    /// The root certificates as PEM. There are two during a rotation.
     pub roots: String,
-    /// What a rotation waits for.
+    /// The step that a rotation is waiting for, or `None` if no rotation is in progress.
     pub rotation: Option<String>,
 }
 
-/// What becomes of the unlock key.
+/// A change to the autolock setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockChange {
-    /// Nothing.
+    /// Leaves the unlock key unchanged.
     None,
-    /// There is to be one.
+    /// Enables autolock.
     On,
-    /// There is to be none.
+    /// Disables autolock and deletes the key.
     Off,
-    /// Another takes its place.
+    /// Replaces the unlock key.
     Rotate,
 }
 
@@ -36,10 +36,10 @@ pub(super) fn ca_status(told: Option<wire::CaStatus>) -> CaStatus {
 }
 
 impl Cluster {
-    /// The unlock key after that change, if there is one, and what the operator should know.
+    /// Applies an autolock change. Returns the resulting unlock key, if any, and warnings.
     ///
     /// # Errors
-    /// When there is no key to rotate, or no manager answers.
+    /// Fails if there is no key to rotate or no manager responds.
     pub async fn autolock(&mut self, how: LockChange) -> anyhow::Result<(Option<String>, Vec<String>)> {
         let change = match how {
             LockChange::None => Change::None,
@@ -55,10 +55,10 @@ impl Cluster {
         Ok((Some(answer.key).filter(|key| !key.is_empty()), answer.warnings))
     }
 
-    /// Begins to replace the root, unless that is under way.
+    /// Starts a root CA rotation, unless one is in progress.
     ///
     /// # Errors
-    /// When no manager answers.
+    /// Fails if no manager responds.
     pub async fn rotate_ca(&mut self) -> anyhow::Result<()> {
         let request = wire::RotateCaRequest {
             request_id: request_id(),
@@ -68,10 +68,11 @@ impl Cluster {
             .map(drop)
     }
 
-    /// The roots. A context that holds others is renewed, and so outlasts their rotation.
+    /// Returns the CA status. Also renews the context's certificate if the roots changed, so that the context
+    /// survives the rotation.
     ///
     /// # Errors
-    /// When no manager answers, or the context is damaged.
+    /// Fails if no manager responds or the context is corrupt.
     pub async fn ca(&mut self) -> anyhow::Result<CaStatus> {
         let status = ca_status(self.brief_status().await?.ca);
         if let Some(reached) = &self.address {

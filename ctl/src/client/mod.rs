@@ -1,7 +1,19 @@
-//! The cluster as the commands see it: domain types in and out, the wire kept inside.
+//! The client for the managers' gRPC control API. Commands call methods on `Cluster` with domain types, and
+//! the protobuf messages stay inside this module.
 //!
-//! A call that finds no leader, or whose manager went away, is asked again of another manager for as long as an election
-//! may take. Writing calls carry a request id, so that asking again never does a thing twice.
+//! A call passes through these steps:
+//!
+//! 1. Compatibility check. A request that sets a field above the cluster's compatibility level is rejected
+//!    locally, because an older manager would ignore the field.
+//! 2. Retry. If there is no leader or the connection breaks, the client reconnects, preferably to another
+//!    manager, and retries for longer than an election takes. Writes carry a request ID, so a retry never
+//!    applies a change twice.
+//! 3. Response metadata. The client saves the current manager list in the context and prints the age of a
+//!    stale read.
+//! 4. Error mapping. A gRPC status becomes an error that carries the CLI's exit code.
+//!
+//! Streaming calls that may have side effects (exec, image upload, volume backup and restore) are never
+//! retried. They wait for a leader and are then sent once.
 
 mod backup;
 mod connect;
@@ -50,18 +62,20 @@ pub use watch::Changes;
 
 use crate::exit::{Ends, Exit};
 
-/// In the metadata of a stale answer: for how long its manager has known of no leader or had no room, milliseconds.
+/// Metadata key of a stale response: the milliseconds for which the manager has had no leader or no space for
+/// new log entries.
 const AGE: &str = "shoal-age-ms";
 
-/// How fresh an answer must be.
+/// The consistency level of reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Freshness {
-    /// Holds everything that was acknowledged before the question.
+    /// Reflects every write that was acknowledged before the request.
     #[default]
     Newest,
-    /// Whatever the manager that is asked has, even while nobody leads.
+    /// Reads the connected manager's local state, even without a leader.
     Stale,
-    /// As stale, from whoever answers first: asked once, with nothing told and nothing kept.
+    /// A stale read from the first manager that responds, with no retries, no warnings and no updates to the
+    /// context.
     Glimpse,
 }
 
@@ -71,38 +85,38 @@ impl Freshness {
     }
 }
 
-/// A cluster that answered.
+/// A client connected to one of a cluster's managers.
 #[derive(Clone)]
 pub struct Cluster {
     target: Target,
-    /// Where the manager is that answered; none for the local socket.
+    /// The connected manager's address, or `None` for the local socket.
     address: Option<String>,
-    /// All managers, as last told.
+    /// The comma-separated manager list from the last response.
     managers: String,
     channel: Channel,
     control: Control,
     freshness: Freshness,
     paused: bool,
-    /// Whether a call has succeeded.
+    /// Whether any call has succeeded.
     has_responded: bool,
-    /// Whether slow calls go unreported.
+    /// Suppresses the notice about slow calls.
     is_quiet: bool,
 }
 
 type Control = ControlClient<InterceptedService<Channel, Announce>>;
 type Announce = fn(tonic::Request<()>) -> Result<tonic::Request<()>, Status>;
 
-/// In the metadata of every answer: host:port of all managers, with commas between.
+/// Metadata key of every response: the comma-separated `host:port` of all managers.
 const MANAGERS: &str = "shoal-managers";
 
-/// Credentials for a registry, to be used once or kept.
+/// Registry credentials, either for a single request or to store in the cluster.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credential {
-    /// `registry.example:5000`.
+    /// The registry, such as `registry.example:5000`.
     pub host: String,
-    /// Who.
+    /// The account name.
     pub username: String,
-    /// Password or token.
+    /// A password or access token.
     pub password: String,
 }
 
@@ -117,10 +131,10 @@ impl From<Credential> for wire::RegistryCredential {
 }
 
 impl Cluster {
-    /// Connects to a manager of the cluster that is meant.
+    /// Connects to a manager of the target cluster.
     ///
     /// # Errors
-    /// When none answers.
+    /// Fails if no manager responds.
     pub async fn connect(target: Target, freshness: Freshness) -> anyhow::Result<Self> {
         let reached = match freshness {
             Freshness::Glimpse => target.glimpse().await?,
@@ -139,7 +153,7 @@ impl Cluster {
         })
     }
 
-    /// Whether the last response said that scheduling is paused after a restore.
+    /// Returns whether the last response reported that scheduling is paused after a restore.
     #[must_use]
     pub const fn is_paused(&self) -> bool {
         self.paused
@@ -150,7 +164,8 @@ impl Cluster {
         self.is_quiet = true;
     }
 
-    /// Calls a method, unless the request has a field that the cluster's managers might ignore.
+    /// Calls an RPC with retries. Fails first if the request sets a field that the cluster's managers might
+    /// ignore.
     async fn call<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
     where
         Q: Clone + prost::Name,
@@ -169,16 +184,16 @@ impl Cluster {
         self.call_with_retries(request, method).await
     }
 
-    /// For calls with a stream, which are made once: nothing is repeated that may have begun to do something. Whoever answers
-    /// this has a leader.
+    /// Waits until the connected manager has a leader. Precedes streaming calls, which are not retried
+    /// because they may already have had side effects.
     async fn find_leader(&mut self) -> anyhow::Result<()> {
         self.newest_index().await.map(drop)
     }
 
-    /// The index of the newest change.
+    /// Returns the Raft index of the latest change.
     ///
     /// # Errors
-    /// When no manager leads.
+    /// Fails if there is no leader.
     pub async fn newest_index(&mut self) -> anyhow::Result<u64> {
         Ok(self.brief_status().await?.index)
     }
@@ -202,7 +217,7 @@ impl Cluster {
 }
 
 fn client(channel: Channel) -> Control {
-    /// Largest answer: a list of a hundred thousand tasks.
+    /// Maximum response size, enough for a list of 100,000 tasks.
     const ANSWER_BYTES_MAX: usize = 64 << 20;
     let announce: Announce = |mut request| {
         request
@@ -213,7 +228,8 @@ fn client(channel: Channel) -> Control {
     ControlClient::with_interceptor(channel, announce).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
-/// A manager that went away shows as a broken transport, which tonic calls `Unknown` or `Cancelled`.
+/// Returns whether a failed call may be retried. Tonic reports a broken connection as `Unknown`, `Cancelled`
+/// or `Internal` with a source error.
 fn may_ask_again(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable => true,
@@ -227,15 +243,16 @@ const NO_SUCH_CALL: &str = "the manager that answers does not serve this: it bel
                             one), it is locked (`shoal-manager unlock`), or it is of another version than this \
                             program (`shoal --version`)";
 
-/// How managers since 0.1.0 refuse a method that they do not know.
+/// The message with which managers from 0.1.0 on reject an unknown method.
 const UNKNOWN_METHOD: &str = "the call is not in the call table";
 
-/// What to tell of a call that failed, with the exit code it deserves.
+/// Converts a gRPC status to an error with a user-facing message and the matching exit code.
 fn explain(status: &Status) -> anyhow::Error {
     let message = status.message().to_owned();
     match status.code() {
         Code::Unavailable => Ends::with(Exit::NoManager, message),
-        // Whoever waits for an order serves nothing else, and says so in no words.
+        // A manager that is waiting for init, join or unlock does not serve this API and returns an empty
+        // message.
         Code::Unimplemented if message.is_empty() => Ends::with(Exit::NoManager, NO_SUCH_CALL),
         _ if message.contains(UNKNOWN_METHOD) => Ends::with(
             Exit::Refused,

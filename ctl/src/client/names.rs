@@ -1,46 +1,46 @@
-//! The names of what a cluster holds, each with a few words: what completion offers. Read straight from the answers, so
-//! that a field which this program does not understand hides no name.
+//! Object names and short descriptions for shell completion. They are read directly from the protobuf
+//! responses, so that an object with a field this client cannot parse is still listed.
 
 use shoal_proto::wire::{self, slot_key::Key};
 
 use super::Cluster;
 
-/// Where the part of an id begins that tables show.
+/// Offset of the short ID, as shown in tables, within a full ID.
 const SHORT_ID_AT: usize = 13;
 
-/// What names are wanted of.
+/// Selects the objects to list names for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Named {
-    /// Services.
+    /// All services.
     Services,
-    /// Services of a stack, without the stack's name before theirs.
+    /// The services of one stack, without the stack prefix.
     ServicesOf(String),
-    /// Tasks that are to run.
+    /// Tasks with the desired state `running`.
     Tasks,
-    /// Nodes.
+    /// All nodes.
     Nodes,
-    /// Stacks.
+    /// All stacks.
     Stacks,
-    /// Networks.
+    /// All networks.
     Networks,
-    /// Secrets.
+    /// All secrets.
     Secrets,
-    /// Configs.
+    /// All configs.
     Configs,
-    /// Volumes.
+    /// The volumes recorded in the cluster state.
     Volumes,
-    /// Registries with credentials.
+    /// Registries with stored credentials.
     Registries,
 }
 
-/// One thing's name.
+/// An object's name, as offered for completion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Name {
-    /// As commands take it.
+    /// The name as commands accept it.
     pub name: String,
-    /// Its id as tables show it; empty for what has none.
+    /// The short ID, or empty if the object has none.
     pub id: String,
-    /// A few words about it; may be empty.
+    /// A short description. May be empty.
     pub about: String,
 }
 
@@ -55,10 +55,10 @@ impl Name {
 }
 
 impl Cluster {
-    /// Names, in the order of the answer.
+    /// Lists object names in the order of the response.
     ///
     /// # Errors
-    /// When no manager answers.
+    /// Fails if no manager responds.
     pub async fn names(&mut self, of: &Named) -> anyhow::Result<Vec<Name>> {
         match of {
             Named::Services => self.service_names(None).await,
@@ -165,7 +165,7 @@ impl Cluster {
         Ok(answer.secrets.into_iter().map(name).collect())
     }
 
-    /// Those that the cluster knows: no node is asked.
+    /// Lists the volumes recorded in the cluster state. A stale read does not query the nodes.
     async fn volume_names(&mut self) -> anyhow::Result<Vec<Name>> {
         let request = wire::ListVolumesRequest {
             stale: self.freshness.is_stale(),

@@ -1,4 +1,4 @@
-//! Calls about the cluster and its nodes.
+//! RPCs for cluster status, cluster settings, join tokens and nodes.
 
 use std::collections::BTreeMap;
 
@@ -9,42 +9,42 @@ use super::Cluster;
 use super::rows::{ClusterStatus, Created, JoinToken, NodeRow, created, manager_row, node_row, read_some};
 use crate::clock::request_id;
 
-/// What of a node is to change. Empty parts stay as they are.
+/// Changes to a node. Empty fields leave the current value unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeUpdate {
-    /// `active`, `pause`, `drain`.
+    /// `active`, `pause` or `drain`.
     pub availability: String,
-    /// `worker`, `manager`.
+    /// `worker` or `manager`.
     pub role: String,
-    /// Labels to set.
+    /// Labels to add or update.
     pub labels_add: BTreeMap<String, String>,
     /// Labels to remove.
     pub labels_rm: Vec<String>,
-    /// What tasks leave of its processors, in billionths of a core.
+    /// CPU withheld from tasks, in billionths of a core.
     pub reserved_nano_cpus: Option<u64>,
-    /// What they leave of its memory.
+    /// Memory withheld from tasks, in bytes.
     pub reserved_memory_bytes: Option<u64>,
 }
 
-/// Which join token is meant.
+/// Selects the join token to return.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenKind {
-    /// The one that is good until it is rotated.
+    /// The current token, which is valid until it is rotated.
     Current,
-    /// A new one in its place.
+    /// A new token that replaces the current one.
     Rotated,
-    /// One that admits once.
+    /// A new single-use token.
     OneUse {
-        /// For how long, milliseconds.
+        /// The token's lifetime in milliseconds.
         good_ms: u64,
     },
 }
 
 impl Cluster {
-    /// The cluster and who leads it.
+    /// Returns the status of the cluster and its managers.
     ///
     /// # Errors
-    /// When no manager answers.
+    /// Fails if no manager responds.
     pub async fn status(&mut self) -> anyhow::Result<ClusterStatus> {
         let request = wire::GetClusterStatusRequest {
             stale: self.freshness.is_stale(),
@@ -76,18 +76,18 @@ impl Cluster {
         })
     }
 
-    /// The cluster's settings.
+    /// Returns the cluster settings.
     ///
     /// # Errors
-    /// When no manager answers.
+    /// Fails if no manager responds.
     pub async fn spec(&mut self) -> anyhow::Result<ClusterSpec> {
         read_some(self.brief_status().await?.spec, "cluster spec")
     }
 
-    /// Changes the rules, seen at `version` of the cluster object.
+    /// Replaces the cluster settings if the cluster object is still at `version`.
     ///
     /// # Errors
-    /// When a rule is out of range, or the cluster object has changed since.
+    /// Fails if a setting is out of range or the cluster object has changed.
     pub async fn update_rules(&mut self, spec: &ClusterSpec, version: u64) -> anyhow::Result<()> {
         let request = wire::UpdateClusterRequest {
             request_id: request_id(),
@@ -98,10 +98,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Has the containers of tasks removed that were forgotten in a recovery.
+    /// Makes the nodes remove the containers of tasks that were lost from the cluster state in a recovery.
     ///
     /// # Errors
-    /// When the cluster was never recovered, or no manager answers.
+    /// Fails if the cluster was never recovered or no manager responds.
     pub async fn purge(&mut self) -> anyhow::Result<()> {
         let request = wire::PurgeClusterRequest {
             request_id: request_id(),
@@ -111,10 +111,10 @@ impl Cluster {
             .map(drop)
     }
 
-    /// A join token of a role.
+    /// Returns a join token for `role`.
     ///
     /// # Errors
-    /// When the role is none, the time is out of range, or no manager answers.
+    /// Fails if the role is invalid, the lifetime is out of range, or no manager responds.
     pub async fn join_token(&mut self, role: &str, which: TokenKind) -> anyhow::Result<JoinToken> {
         let request = wire::GetJoinTokenRequest {
             request_id: request_id(),
@@ -132,10 +132,10 @@ impl Cluster {
         })
     }
 
-    /// Nodes.
+    /// Lists nodes.
     ///
     /// # Errors
-    /// For an unknown filter, or when no manager answers.
+    /// Fails if a filter is unknown or no manager responds.
     pub async fn nodes(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<NodeRow>> {
         let request = wire::ListRequest {
             filters,
@@ -145,10 +145,10 @@ impl Cluster {
         answer.nodes.into_iter().map(node_row).collect()
     }
 
-    /// One node by name, id or unique prefix.
+    /// Looks up a node by name, ID or unique prefix.
     ///
     /// # Errors
-    /// When there is none, or several.
+    /// Fails if `wanted` matches no node or is ambiguous.
     pub async fn node(&mut self, wanted: &str) -> anyhow::Result<shoal_proto::node::Node> {
         let request = wire::GetRequest {
             r#ref: wanted.to_owned(),
@@ -157,10 +157,10 @@ impl Cluster {
         super::rows::read(self.call(request, async |c, r| c.get_node(r).await).await?)
     }
 
-    /// Changes a node.
+    /// Updates a node.
     ///
     /// # Errors
-    /// When the cluster refuses.
+    /// Fails if the cluster rejects the update.
     pub async fn update_node(&mut self, node: &str, update: NodeUpdate) -> anyhow::Result<Created> {
         let request = wire::UpdateNodeRequest {
             request_id: request_id(),
@@ -177,10 +177,10 @@ impl Cluster {
         Ok(created(node.to_owned(), done.index, done.warnings))
     }
 
-    /// Ends a node's membership.
+    /// Removes a node from the cluster.
     ///
     /// # Errors
-    /// When the cluster refuses.
+    /// Fails if the cluster rejects the removal.
     pub async fn remove_node(&mut self, node: &str, force: bool, detach: bool) -> anyhow::Result<Created> {
         let request = wire::RemoveNodeRequest {
             request_id: request_id(),
@@ -188,7 +188,7 @@ impl Cluster {
             force,
             detach,
         };
-        // A manager that ignores `detach` only responds later.
+        // Skips the compatibility check: a manager that ignores `detach` only responds later.
         let done = self
             .call_with_retries(request, async |c, r| c.remove_node(r).await)
             .await?;

@@ -1,5 +1,5 @@
-//! Several addresses, tried in turn: the next one starts when the one before has failed, or has said nothing for a moment.
-//! The first that answers wins. Knows nothing of what an answer is.
+//! Staggered connection attempts, as in Happy Eyeballs. The next address is dialled as soon as an attempt
+//! fails or a short delay passes, and the first success wins.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -7,17 +7,17 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// A host that has no power answers nothing at all; the next one is not kept waiting for it. One that is only far away
-/// has its time all the same: the first answer counts, whoever was asked later.
+/// Delay before the next attempt starts, so that a powered-off host does not hold up the others. Earlier
+/// attempts keep running, so a slow but live host can still win.
 pub(super) const NEXT_AFTER: Duration = Duration::from_millis(100);
-/// For somebody who cannot wait: all of seven managers are asked within a fifth of a second.
+/// A shorter delay for shell completion. Seven managers are all dialled within 200 ms.
 pub(super) const NEXT_AT_ONCE_AFTER: Duration = Duration::from_millis(30);
 
-/// Nobody answered: each address with its reason.
+/// Every attempt failed. Holds the error message of each.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Nobody(pub(super) Vec<String>);
 
-/// The first address that answers, and its answer.
+/// Dials the addresses in order, and returns the first one to succeed with its result.
 pub(super) async fn first<T, E, F>(
     addresses: Vec<String>,
     next_after: Duration,
@@ -64,7 +64,7 @@ mod tests {
         all.iter().map(|address| (*address).to_owned()).collect()
     }
 
-    /// What a manager does whose address is its character.
+    /// A fake dialler. The address selects its behaviour.
     async fn play(address: String) -> Result<u32, String> {
         match address.as_str() {
             "silent" => sleep(Duration::from_secs(3)).await,

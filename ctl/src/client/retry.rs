@@ -1,4 +1,4 @@
-//! Retries of a call while no manager leads, and the note that a call is slow.
+//! Retries calls while the cluster has no leader, and prints a notice when a call is slow.
 
 use std::sync::Once;
 use std::time::Duration;
@@ -10,18 +10,18 @@ use tonic::metadata::MetadataMap;
 
 use super::{AGE, Cluster, Control, Freshness, client, explain, may_ask_again};
 
-/// How long a call is retried while no manager leads. Longer than any election.
+/// How long a call is retried while there is no leader. Longer than any election.
 const RETRY_FOR: Duration = Duration::from_secs(15);
-/// How long the first call is retried while the managers report that they have lost the quorum. Later calls get the full
-/// [`RETRY_FOR`], because the command may have begun something.
+/// How long the first call is retried while the managers report lost quorum. Later calls get the full
+/// [`RETRY_FOR`], because the command may already have made changes.
 const RETRY_FOR_WITHOUT_QUORUM: Duration = Duration::from_millis(1_500);
-/// Pause before a retry.
+/// Delay between retries.
 const PAUSE: Duration = Duration::from_millis(200);
-/// A call that takes longer is reported.
+/// Duration after which a call is reported as slow.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
 
 impl Cluster {
-    /// Calls a method, again through another manager while nobody leads.
+    /// Calls an RPC. While there is no leader or the connection is broken, reconnects and retries.
     pub(super) async fn call_with_retries<Q, A, F>(&mut self, request: Q, method: F) -> anyhow::Result<A>
     where
         Q: Clone,
@@ -78,7 +78,7 @@ impl Cluster {
     }
 }
 
-/// What a request asks for, from the name of its type: `RemoveVolumeRequest` becomes `remove volume`.
+/// Describes a request by its type name: `RemoveVolumeRequest` becomes `remove volume`.
 fn action(request: &str) -> String {
     let mut words = String::new();
     let name = request
@@ -98,7 +98,8 @@ fn action(request: &str) -> String {
     }
 }
 
-/// Prints the age of the first stale response. Without `--stale`, an age of zero is not worth a line.
+/// Prints the age of a stale response, at most once per process. An age of zero is printed only with
+/// `--stale`.
 fn print_age(metadata: &MetadataMap, freshness: Freshness) {
     static PRINTED: Once = Once::new();
     let age_ms = metadata

@@ -1,4 +1,4 @@
-//! What the cluster answers, as rows of domain types.
+//! Response types of the client, and their conversion from protobuf messages.
 
 use std::collections::BTreeMap;
 
@@ -18,42 +18,42 @@ use shoal_proto::wire;
 
 use crate::exit::{Ends, Exit};
 
-/// The cluster and who leads it.
+/// The status of the cluster and its managers.
 #[derive(Debug, Clone)]
 pub struct ClusterStatus {
-    /// Id.
+    /// The cluster ID.
     pub id: String,
-    /// Rules.
+    /// The cluster settings.
     pub spec: ClusterSpec,
-    /// Of the cluster object, which holds the rules.
+    /// The version of the cluster object, which holds the settings.
     pub version: u64,
-    /// Its managers.
+    /// The status of each manager.
     pub managers: Vec<ManagerRow>,
-    /// Raft index of the answer.
+    /// The Raft index of the response.
     pub index: u64,
-    /// How old the answer is; zero for one of the leader.
+    /// The age of a stale response in milliseconds. Zero if the leader responded.
     pub age_ms: u64,
-    /// Nodes that are ready, and all.
+    /// The number of ready nodes and the total.
     pub nodes: (u64, u64),
-    /// Services.
+    /// The number of services.
     pub services: u64,
-    /// Tasks that run.
+    /// The number of running tasks.
     pub tasks_running: u64,
-    /// Managers that may still be lost.
+    /// How many more manager failures the quorum tolerates.
     pub managers_may_be_lost: u64,
-    /// Things to look at.
+    /// Warnings to show to the user.
     pub warnings: Vec<String>,
-    /// Whether any one node may be lost; none from a manager that does not say.
+    /// Whether the cluster can absorb the loss of any one node. `None` if the manager does not report it.
     pub spare: Option<super::simulate::Spare>,
     /// Whether managers need the unlock key to start.
     pub autolock: bool,
-    /// The root.
+    /// The root CA and its rotation status.
     pub ca: super::CaStatus,
     /// The cluster's compatibility level.
     pub level: u64,
     /// Set while scheduling is paused after a restore.
     pub paused: Option<PausedRestore>,
-    /// `None` if the manager is too old to report it.
+    /// Overall health, or `None` if the manager is too old to report it.
     pub health: Option<Health>,
     /// The objects that need attention, most severe first.
     pub problems: Vec<Problem>,
@@ -68,7 +68,7 @@ pub struct PausedRestore {
     pub backup_at: Timestamp,
     /// When it was restored.
     pub restored_at: Timestamp,
-    /// Where the nodes differ from the backup: a node's name and a description.
+    /// How the nodes differ from the backup, as pairs of node name and description.
     pub differences: Vec<(String, String)>,
 }
 
@@ -84,39 +84,39 @@ pub(super) fn paused_restore(paused: wire::PausedRestore) -> PausedRestore {
     }
 }
 
-/// One manager.
+/// The status of one manager.
 #[derive(Debug, Clone)]
 pub struct ManagerRow {
-    /// Its node.
+    /// The node ID.
     pub node: String,
-    /// Its host's name.
+    /// The node's hostname.
     pub hostname: String,
-    /// host:port.
+    /// The address as `host:port`.
     pub addr: String,
-    /// Leads.
+    /// Whether it is the Raft leader.
     pub leader: bool,
-    /// The leader hears from it.
+    /// Whether the leader can reach it.
     pub reachable: bool,
-    /// Votes.
+    /// Whether it is a Raft voter rather than a learner.
     pub voter: bool,
-    /// Its disk is full, so it does not count towards the quorum.
+    /// Whether its disk is full, in which case it does not count towards the quorum.
     pub disk_full: bool,
-    /// Its release, or `unknown`.
+    /// Its Shoal version, or `unknown`.
     pub version: String,
 }
 
 /// A row of `node ls`.
 #[derive(Debug, Clone)]
 pub struct NodeRow {
-    /// The node.
+    /// The node object.
     pub node: Node,
-    /// Its place among the managers.
+    /// Its manager status, or `None` for a worker.
     pub manager: Option<ManagerRow>,
-    /// The manager that answered runs here.
+    /// Whether the responding manager runs on this node.
     pub is_self: bool,
-    /// Tasks that run on it.
+    /// The number of running tasks on the node.
     pub tasks_running: u64,
-    /// Its health.
+    /// The node's health.
     pub health: Health,
     /// The CPU and memory that no task has reserved. `None` if the manager is too old to report it.
     pub unreserved: Option<Resources>,
@@ -127,68 +127,70 @@ pub struct NodeRow {
 /// A row of `service ls`.
 #[derive(Debug, Clone)]
 pub struct ServiceRow {
-    /// The service.
+    /// The service object.
     pub service: Service,
-    /// Tasks that run.
+    /// The number of running tasks.
     pub running: u64,
-    /// Tasks that should.
+    /// The desired number of tasks.
     pub desired: u64,
-    /// Tasks of a job that are complete.
+    /// The number of completed tasks, for a job.
     pub completed: u64,
-    /// Image of the wanted revision.
+    /// The image of the desired revision.
     pub image: String,
-    /// What its tag stands for there, as far as it was looked up.
+    /// The digest that the image is pinned to, if its tag was resolved.
     pub image_digest: Option<String>,
-    /// Where that revision may run; empty: on any platform.
+    /// The platforms that the desired revision can run on. Empty means any.
     pub platforms: Vec<Platform>,
-    /// The stack's name; empty without one.
+    /// The stack's name, or empty if the service is not in a stack.
     pub stack: String,
-    /// Its virtual IPv6 addresses, by the id of each network that has them.
+    /// The service's virtual IPv6 addresses, by network ID.
     pub ipv6_addresses: BTreeMap<String, String>,
-    /// Its health.
+    /// The service's health and update progress.
     pub status: ServiceHealth,
 }
 
-/// A service with the templates behind it.
+/// A service with its desired and previous revisions.
 #[derive(Debug, Clone)]
 pub struct ServiceDetail {
-    /// As in `service ls`.
+    /// The summary shown by `service ls`.
     pub row: ServiceRow,
-    /// The wanted revision.
+    /// The desired revision.
     pub revision: Revision,
-    /// The one before.
+    /// The previous revision, if any.
     pub previous: Option<Revision>,
-    /// Raft index of the answer.
+    /// The Raft index of the response.
     pub index: u64,
 }
 
 /// A row of `service ps`.
 #[derive(Debug, Clone)]
 pub struct TaskRow {
-    /// The task.
+    /// The task object.
     pub task: Task,
-    /// Its service's name.
+    /// The service's name.
     pub service: String,
-    /// Its node's name; empty while it has none.
+    /// The node's name, or empty while the task is unassigned.
     pub node: String,
-    /// Its image.
+    /// The task's image.
     pub image: String,
-    /// Number of its revision.
+    /// The number of the task's revision.
     pub revision: u64,
-    /// Made of what its service wants.
+    /// Whether the task's template matches the service's desired revision.
     pub up_to_date: bool,
-    /// Names of nodes that may have sent it connections longer than they should: they were not waited for.
+    /// Names of the nodes that did not acknowledge in time that they stopped routing to this task. They may
+    /// have kept sending it connections.
     pub unheard: Vec<String>,
-    /// Since when its node is down, where it has not ended: its state is the last that was heard.
+    /// When the task's node went down, if the task had not terminated. Its state is then the last one
+    /// reported.
     pub unknown_since: Option<Timestamp>,
-    /// What the agent is at, where that is not stored.
+    /// The startup step that the agent last reported. It is not stored in the cluster state.
     pub progress: String,
-    /// Host ports of its template.
+    /// The host ports of the task's template.
     pub host_ports: Vec<HostPort>,
 }
 
 impl TaskRow {
-    /// `web.1`, or `web.HOST` for a task of a global service.
+    /// Returns the display name: `web.1`, or `web.HOST` for a task of a global service.
     #[must_use]
     pub fn name(&self) -> String {
         match self.task.plan.slot {
@@ -201,70 +203,70 @@ impl TaskRow {
 /// A row of `stack ls`.
 #[derive(Debug, Clone)]
 pub struct StackRow {
-    /// The stack.
+    /// The stack object.
     pub stack: Stack,
-    /// How many services.
+    /// The number of services.
     pub services: u64,
-    /// The health of its worst service.
+    /// The health of the stack's least healthy service.
     pub health: Health,
 }
 
-/// Secrets and configs are alike but for who may read them.
+/// Distinguishes secrets from configs, which differ only in who may read their data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContentKind {
-    /// Bytes that only tasks see.
+    /// Data that only tasks can read.
     Secret,
-    /// Bytes that operators may read, too.
+    /// Data that operators can also read.
     Config,
 }
 
 /// A secret or a config.
 #[derive(Debug, Clone)]
 pub struct ContentRow {
-    /// Its id.
+    /// The object's ID.
     pub id: String,
-    /// Its name.
+    /// The object's name.
     pub name: String,
-    /// Version and cause.
+    /// The object's version, timestamps and cause of the last change.
     pub meta: Meta,
-    /// Its labels.
+    /// User-defined labels.
     pub labels: BTreeMap<String, String>,
-    /// Its versions, oldest first.
+    /// The retained versions, oldest first.
     pub versions: Vec<ContentVersion>,
-    /// The newest bytes of one config; none for secrets and in listings.
+    /// The data of a config's latest version. `None` for secrets and in list responses.
     pub data: Option<Vec<u8>>,
-    /// Services that have to do with it, those with the newest version first.
+    /// The services that reference it, starting with those on the latest version.
     pub users: Vec<ContentUser>,
 }
 
-/// A service that has to do with one version of a secret or config.
+/// A service's reference to one version of a secret or config.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContentUser {
-    /// Number of the version.
+    /// The version number.
     pub version: u64,
-    /// Name of the service.
+    /// The service's name.
     pub service: String,
-    /// Whether its tasks see the version, or could after a rollback.
+    /// Whether the service uses the version now or would after a rollback.
     pub holds: Holds,
 }
 
-/// How a service holds a version.
+/// How a service references a version of a secret or config.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Holds {
-    /// Its tasks see it.
+    /// The service's tasks use the version.
     Now,
-    /// An older revision names it.
+    /// An older revision of the service references the version.
     ForRollback,
 }
 
 /// A row of `network ls`.
 #[derive(Debug, Clone)]
 pub struct NetworkRow {
-    /// The network.
+    /// The network object.
     pub network: Network,
-    /// Of its addresses for tasks and virtual IPs: in use, and in all.
+    /// The used and total number of addresses for tasks and virtual IPs.
     pub usage: Option<(u64, u64)>,
-    /// In which everybody on it has an IPv6 address; none where it is of IPv4 alone.
+    /// The prefix of the network's IPv6 addresses, or `None` if it is IPv4-only.
     pub prefix: Option<Prefix>,
 }
 
@@ -283,7 +285,7 @@ impl NetworkRow {
         })
     }
 
-    /// Its IPv6 addresses, as the first of them and the length of what they share.
+    /// Returns the network's IPv6 subnet in CIDR notation.
     #[must_use]
     pub fn ipv6_subnet(&self) -> Option<String> {
         let (first, length) = self.prefix?.range(self.network.subnet?);
@@ -294,35 +296,36 @@ impl NetworkRow {
 /// A row of `registry ls`.
 #[derive(Debug, Clone)]
 pub struct RegistryRow {
-    /// Which registry.
+    /// The registry's host.
     pub host: String,
-    /// Who.
+    /// The account name.
     pub username: String,
-    /// Last login.
+    /// The time of the last login.
     pub updated_at: Timestamp,
 }
 
-/// Something that was made or changed.
+/// The result of a create, update or remove request.
 #[derive(Debug, Clone, Default)]
 pub struct Created {
-    /// Its id.
+    /// The object's ID, or the name from the request if the response has no ID. May be empty.
     pub id: String,
-    /// Raft index of the write.
+    /// The Raft index of the write.
     pub index: u64,
-    /// To be shown.
+    /// Warnings to show to the user.
     pub warnings: Vec<String>,
 }
 
-/// A join token and where to use it.
+/// A join token and the managers that accept it.
 #[derive(Debug, Clone)]
 pub struct JoinToken {
-    /// The token.
+    /// The encoded token.
     pub token: String,
-    /// host:port of every manager.
+    /// The `host:port` of every manager.
     pub managers: Vec<String>,
 }
 
-/// Turns a message into its domain type; what a newer manager says and we do not understand is an error.
+/// Converts a protobuf message to its domain type. Fails on values that this client does not know, as sent by
+/// a newer manager.
 pub(super) fn read<W, D>(message: W) -> anyhow::Result<D>
 where
     D: TryFrom<W>,
@@ -331,7 +334,7 @@ where
     D::try_from(message).map_err(|error| not_understood(&error.to_string()))
 }
 
-/// As [`read`], for a message that must be there.
+/// Like [`read`], for a required field. `what` names the field in the error.
 pub(super) fn read_some<W, D>(message: Option<W>, what: &str) -> anyhow::Result<D>
 where
     D: TryFrom<W>,
@@ -356,7 +359,7 @@ pub(super) fn manager_row(row: wire::ManagerStatus) -> ManagerRow {
         reachable: row.reachable,
         voter: row.voter,
         disk_full: row.disk_full,
-        // A leader of 0.1.0 reports no versions, not even its own.
+        // A leader running 0.1.0 reports no versions, not even its own.
         version: match row.version {
             version if !version.is_empty() => version,
             _ if row.leader => shoal_proto::level::FIRST_VERSION.to_owned(),
@@ -413,7 +416,7 @@ pub(super) fn task_row(row: wire::TaskRow) -> anyhow::Result<TaskRow> {
 }
 
 impl<I: ToString> From<Content<I>> for ContentRow {
-    /// Without bytes.
+    /// Leaves the data and the users empty.
     fn from(content: Content<I>) -> Self {
         Self {
             id: content.id.to_string(),

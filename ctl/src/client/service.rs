@@ -1,4 +1,4 @@
-//! Calls about services and their tasks.
+//! RPCs for services, tasks and logs.
 
 use futures::{Stream, StreamExt as _};
 use shoal_proto::service::{Platform, Revision, ServiceSpec};
@@ -14,48 +14,49 @@ use super::{Cluster, Credential, explain};
 use crate::clock::request_id;
 use crate::exit::{Ends, Exit};
 
-/// How far back to go.
+/// The target and scope of a rollback.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rollback {
-    /// Number of the revision; zero: the one before.
+    /// The revision number to roll back to. Zero selects the previous revision, which for a stack is the last
+    /// one that did not fail.
     pub to_revision: u64,
-    /// The settings, too.
+    /// Whether to restore the settings as well as the task template.
     pub settings: bool,
 }
 
-/// Which output of tasks to read.
+/// Selects the log lines to read.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LogOptions {
-    /// Go on as new lines come.
+    /// Whether to keep streaming new lines.
     pub follow: bool,
-    /// So many of the newest lines per task, of those in time.
+    /// Limits each task to its last N lines within the time range.
     pub tail: Option<u64>,
-    /// Nanoseconds since 1970; zero: from the first line.
+    /// Start of the time range in nanoseconds since the Unix epoch. Zero means unbounded.
     pub since_ns: u64,
-    /// Nanoseconds since 1970; zero: no end.
+    /// End of the time range in nanoseconds since the Unix epoch. Zero means unbounded.
     pub until_ns: u64,
 }
 
-/// One line a task wrote.
+/// One line of a task's log.
 #[derive(Debug, Clone)]
 pub struct LogLine {
-    /// By which task.
+    /// The task ID.
     pub task: String,
-    /// On standard error.
+    /// Whether the line was written to standard error.
     pub stderr: bool,
-    /// Nanoseconds since 1970.
+    /// Nanoseconds since the Unix epoch.
     pub time_ns: u64,
-    /// Without the line's end.
+    /// The text without the trailing newline.
     pub line: Vec<u8>,
-    /// It was too long, and the next one of its stream is the rest of it.
+    /// Whether the line was split for length and continues in the next item of the same task and stream.
     pub goes_on: bool,
 }
 
 impl Cluster {
-    /// Services.
+    /// Lists services.
     ///
     /// # Errors
-    /// For an unknown filter, or when no manager answers.
+    /// Fails if a filter is unknown or no manager responds.
     pub async fn services(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<ServiceRow>> {
         let request = wire::ListRequest {
             filters,
@@ -65,10 +66,10 @@ impl Cluster {
         answer.services.into_iter().map(service_row).collect()
     }
 
-    /// One service by name, id or unique prefix.
+    /// Looks up a service by name, ID or unique prefix.
     ///
     /// # Errors
-    /// When there is none, or several.
+    /// Fails if `wanted` matches no service or is ambiguous.
     pub async fn service(&mut self, wanted: &str) -> anyhow::Result<ServiceDetail> {
         let request = wire::GetRequest {
             r#ref: wanted.to_owned(),
@@ -83,10 +84,11 @@ impl Cluster {
         })
     }
 
-    /// The digest behind a tag, and the platforms of the image; or a warning why it is not known.
+    /// Resolves an image tag in its registry. Returns the digest, the image's platforms, and a warning if the
+    /// lookup failed.
     ///
     /// # Errors
-    /// When no manager answers.
+    /// Fails if no manager responds.
     pub async fn resolve_image(
         &mut self,
         image: &str,
@@ -109,11 +111,11 @@ impl Cluster {
         ))
     }
 
-    /// Has the cluster look at a service that is to be made, or at the changed one of that id and version, and writes
-    /// nothing.
+    /// Validates a spec with a dry run: of an update if `existing` holds the service's ID and version,
+    /// otherwise of a create.
     ///
     /// # Errors
-    /// When the cluster would refuse it.
+    /// Fails if the cluster would reject the spec.
     pub async fn check_service(
         &mut self,
         spec: &ServiceSpec,
@@ -145,10 +147,10 @@ impl Cluster {
             .map(drop)
     }
 
-    /// Makes a service.
+    /// Creates a service.
     ///
     /// # Errors
-    /// When the cluster refuses.
+    /// Fails if the cluster rejects the spec.
     pub async fn create_service(
         &mut self,
         spec: &ServiceSpec,
@@ -164,10 +166,10 @@ impl Cluster {
         Ok(created(answer.id, answer.index, answer.warnings))
     }
 
-    /// Changes a service that still has the version the caller saw.
+    /// Updates a service if it is still at `version`.
     ///
     /// # Errors
-    /// When the cluster refuses, or somebody else was faster.
+    /// Fails if the cluster rejects the spec or the service was modified concurrently.
     pub async fn update_service(
         &mut self,
         id: &str,
@@ -187,10 +189,10 @@ impl Cluster {
         Ok(created(answer.id, answer.index, answer.warnings))
     }
 
-    /// Sets the replicas of several services: all or none.
+    /// Sets the replica counts of several services atomically.
     ///
     /// # Errors
-    /// When the cluster refuses.
+    /// Fails if the cluster rejects any of the changes.
     pub async fn scale(&mut self, scales: &[(String, u64)]) -> anyhow::Result<Created> {
         let scale = |(service, replicas): &(String, u64)| wire::Scale {
             r#ref: service.clone(),
@@ -204,10 +206,10 @@ impl Cluster {
         Ok(created(String::new(), done.index, done.warnings))
     }
 
-    /// Moves a service to an older revision's content.
+    /// Rolls a service back to an earlier revision.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the revision does not exist.
     pub async fn rollback_service(&mut self, service: &str, to: Rollback) -> anyhow::Result<Created> {
         let request = wire::RollbackServiceRequest {
             request_id: request_id(),
@@ -222,10 +224,10 @@ impl Cluster {
         Ok(created(answer.id, answer.index, answer.warnings))
     }
 
-    /// Says a word to the rollout of a service that is under way.
+    /// Pauses, resumes, continues or aborts a service's rollout.
     ///
     /// # Errors
-    /// When there is none to which that could be said.
+    /// Fails if the service has no rollout that the action applies to.
     pub async fn steer_service(&mut self, service: &str, word: Steering) -> anyhow::Result<Created> {
         let request = wire::SteerServiceRequest {
             request_id: request_id(),
@@ -239,7 +241,7 @@ impl Cluster {
     /// Removes a service.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the service does not exist.
     pub async fn remove_service(&mut self, service: &str) -> anyhow::Result<Created> {
         let request = wire::RemoveRequest {
             request_id: request_id(),
@@ -249,10 +251,10 @@ impl Cluster {
         Ok(created(service.to_owned(), done.index, done.warnings))
     }
 
-    /// Revisions of a service that are kept, oldest first.
+    /// Lists the retained revisions of a service, oldest first.
     ///
     /// # Errors
-    /// When there is no such service.
+    /// Fails if the service does not exist.
     pub async fn revisions(&mut self, service: &str) -> anyhow::Result<Vec<Revision>> {
         let request = wire::GetRequest {
             r#ref: service.to_owned(),
@@ -262,10 +264,10 @@ impl Cluster {
         answer.revisions.into_iter().map(read).collect()
     }
 
-    /// Tasks.
+    /// Lists tasks.
     ///
     /// # Errors
-    /// For an unknown filter, or when no manager answers.
+    /// Fails if a filter is unknown or no manager responds.
     pub async fn tasks(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<TaskRow>> {
         let request = wire::ListTasksRequest {
             filters,
@@ -275,10 +277,11 @@ impl Cluster {
         answer.tasks.into_iter().map(task_row).collect()
     }
 
-    /// Lists tasks page by page, and stores only the result of `keep` for each row. Uses far less memory than [`Self::tasks`].
+    /// Lists tasks page by page and stores only the result of `keep` for each row. Uses far less memory than
+    /// [`Self::tasks`].
     ///
     /// # Errors
-    /// For an unknown filter, or when no manager answers.
+    /// Fails if a filter is unknown or no manager responds.
     pub async fn map_tasks<T>(
         &mut self,
         filters: Vec<String>,
@@ -291,7 +294,7 @@ impl Cluster {
         let convert = |row| task_row(row).map(&keep);
         let list = async |control: &mut Control, request: wire::ListTasksRequest| {
             let (metadata, mut pages, extensions) = match control.list_task_pages(request.clone()).await {
-                // A manager of 0.1.0 does not know the call.
+                // A manager running 0.1.0 lacks the paginated RPC.
                 Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
                     let whole = control.list_tasks(request).await?;
                     return Ok(whole.map(|whole| whole.tasks.into_iter().map(convert).collect()));
@@ -307,11 +310,12 @@ impl Cluster {
         self.call(request, list).await?.into_iter().collect()
     }
 
-    /// What tasks wrote, in the order of time: those of services, or single ones.
+    /// Streams the logs of services or individual tasks in time order.
     ///
     /// # Errors
-    /// When there is no such service or task. A line's error with [`Exit::Refused`] says what is missing of the output;
-    /// any other, that the manager is gone.
+    /// Fails if a service or task does not exist. Within the stream, an error with [`Exit::Refused`]
+    /// describes output that is unavailable. Any other error means that the connection to the manager was
+    /// lost.
     pub async fn logs(
         &mut self,
         wanted: &[String],

@@ -1,69 +1,69 @@
-//! What would happen, as the managers play it through.
+//! RPCs that simulate node failures and drains, and that rebalance tasks.
 
 use shoal_proto::wire;
 
 use super::Cluster;
 use crate::clock::request_id;
 
-/// What would follow.
+/// The result of a simulation.
 #[derive(Debug, Clone, Default)]
 pub struct Simulation {
-    /// Every task that would be touched, by its name.
+    /// The affected tasks, sorted by name.
     pub tasks: Vec<Fate>,
-    /// What else to know.
+    /// Warnings to show to the user.
     pub warnings: Vec<String>,
-    /// Tasks that would be without a place.
+    /// The number of tasks that could not be rescheduled.
     pub losses: u64,
-    /// Cluster time until nothing more would happen.
+    /// Simulated milliseconds until the cluster settles, excluding image pulls and container starts.
     pub lasted_ms: u64,
-    /// Raft index of the answer.
+    /// The Raft index of the response.
     pub index: u64,
 }
 
-/// What would become of one task.
+/// The effect of a simulation or rebalance on one task.
 #[derive(Debug, Clone, Default)]
 pub struct Fate {
-    /// `web.2`.
+    /// The task's name, such as `web.2`.
     pub name: String,
-    /// Its id.
+    /// The task ID.
     pub task: String,
-    /// Its service's id.
+    /// The service ID.
     pub service: String,
-    /// Name of its node.
+    /// The name of the task's current node.
     pub from: String,
-    /// moves, waits, stays, stops.
+    /// `moves`, `waits`, `stays` or `stops`.
     pub end: String,
-    /// Name of the node it moves to; empty for the others.
+    /// The name of the destination node. Empty unless the task moves.
     pub to: String,
-    /// Why it does not move.
+    /// Why the task does not move.
     pub reason: String,
 }
 
-/// Whether any one node may be lost.
+/// The result of checking whether the cluster can absorb the loss of any one node.
 #[derive(Debug, Clone, Default)]
 pub struct Spare {
-    /// Nodes with tasks that would have to move.
+    /// The number of nodes with tasks that would have to move.
     pub nodes: u64,
-    /// Those that were asked about, the fullest first.
+    /// How many of those nodes were checked, fullest first.
     pub checked: u64,
-    /// The first loss that leaves something without a place.
+    /// The first node failure found that would leave a task unschedulable.
     pub loss: Option<Loss>,
 }
 
-/// The loss of a node that leaves something without a place.
+/// A node failure that would leave a task unschedulable.
 #[derive(Debug, Clone, Default)]
 pub struct Loss {
-    /// Its id.
+    /// The node ID.
     pub node: String,
-    /// Its name.
+    /// The node's name.
     pub node_name: String,
     /// The task's name.
     pub task: String,
-    /// Its service's name.
+    /// The service's name.
     pub service: String,
-    /// Why.
+    /// Why the task could not be rescheduled.
     pub reason: String,
-    /// Its data is on that node.
+    /// Whether the task is pinned to the node by its data.
     pub is_bound: bool,
 }
 
@@ -84,10 +84,10 @@ pub(super) fn spare(spare: wire::Spare) -> Spare {
 }
 
 impl Cluster {
-    /// What would happen if these nodes were killed and those drained.
+    /// Simulates the failure of the nodes in `kill` and a drain of those in `drain`.
     ///
     /// # Errors
-    /// When a node is not known, or named twice.
+    /// Fails if a node is unknown or listed twice.
     pub async fn simulate(&mut self, kill: &[String], drain: &[String]) -> anyhow::Result<Simulation> {
         let request = wire::SimulateRequest {
             kill: kill.to_vec(),
@@ -103,10 +103,11 @@ impl Cluster {
         })
     }
 
-    /// Has tasks move where they would be placed today; or only says which would. And whether there may be more.
+    /// Moves tasks to the nodes that the scheduler would choose now. With `dry_run`, only computes the moves.
+    /// Returns the moves and whether another call may find more.
     ///
     /// # Errors
-    /// When no manager leads.
+    /// Fails if there is no leader.
     pub async fn rebalance(&mut self, dry_run: bool) -> anyhow::Result<(Vec<Fate>, bool)> {
         let request = wire::RebalanceRequest {
             request_id: request_id(),

@@ -1,4 +1,4 @@
-//! Calls about stacks.
+//! RPCs for stacks.
 
 use futures::{Stream, StreamExt as _};
 use shoal_proto::stack::{Stack, StackSpec};
@@ -10,44 +10,45 @@ use super::stack_rows::{ImagePulled, StackDeployed, StackRevisionDetail, deploye
 use super::{Cluster, Credential};
 use crate::clock::request_id;
 
-/// Whether a change of a stack is carried out.
+/// Whether a stack change is applied or only planned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Extent {
-    /// It is.
+    /// Applies the change.
     Full,
-    /// Only told in full: nothing is written.
+    /// Returns a detailed plan without changing the cluster.
     Plan,
 }
 
-/// How a stack is deployed.
+/// Options for a stack deploy.
 #[derive(Clone)]
 pub struct DeployOrder {
-    /// Remove services that the spec does not name.
+    /// Whether to remove services that are not in the spec.
     pub prune: bool,
-    /// For the registries of its images.
+    /// Credentials for the registries of the stack's images.
     pub credentials: Vec<Credential>,
-    /// Whether it is carried out.
+    /// Whether to apply the deploy or only plan it.
     pub extent: Extent,
-    /// Only while this is the number of the stack's newest revision; zero: while there is none.
+    /// Precondition: the stack's latest revision must have this number. Zero requires that it has no revision
+    /// yet.
     pub if_revision: Option<u64>,
-    /// Volumes that must be on a node already.
+    /// Volumes that must already exist on a node.
     pub external_volumes: Vec<String>,
 }
 
-/// Whether the replicas of a stack go or come back.
+/// Whether a stack's services are stopped or started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// They go, and their number is remembered.
+    /// Scaled to zero, with the replica counts saved.
     Stopped,
-    /// They come back.
+    /// Restored to the saved replica counts.
     Started,
 }
 
 impl Cluster {
-    /// Deploys a stack: all of it or nothing.
+    /// Deploys a stack atomically.
     ///
     /// # Errors
-    /// When the cluster refuses; then nothing has changed.
+    /// Fails if the cluster rejects the deploy. The cluster is then unchanged.
     pub async fn deploy_stack(
         &mut self,
         spec: &StackSpec,
@@ -65,10 +66,10 @@ impl Cluster {
         deployed(self.call(request, async |c, r| c.deploy_stack(r).await).await?)
     }
 
-    /// Brings an older revision's content back.
+    /// Rolls a stack back to an earlier revision.
     ///
     /// # Errors
-    /// When there is none, or the cluster cannot; then nothing has changed.
+    /// Fails if the revision does not exist or cannot be restored. The cluster is then unchanged.
     pub async fn rollback_stack(
         &mut self,
         wanted: &str,
@@ -85,10 +86,11 @@ impl Cluster {
         deployed(self.call(request, async |c, r| c.rollback_stack(r).await).await?)
     }
 
-    /// Replaces the tasks of a stack's services by new ones of the same content; of all where none is named.
+    /// Replaces the tasks of a stack's services without changing their specs. An empty `services` selects
+    /// all.
     ///
     /// # Errors
-    /// When there is no such stack or service.
+    /// Fails if the stack or a service does not exist.
     pub async fn restart_stack(
         &mut self,
         wanted: &str,
@@ -102,10 +104,10 @@ impl Cluster {
         deployed(self.call(request, async |c, r| c.restart_stack(r).await).await?)
     }
 
-    /// Stops or starts a stack's services; all where none is named.
+    /// Stops or starts a stack's services. An empty `services` selects all.
     ///
     /// # Errors
-    /// When there is no such stack or service.
+    /// Fails if the stack or a service does not exist.
     pub async fn stop_stack(
         &mut self,
         wanted: &str,
@@ -121,10 +123,11 @@ impl Cluster {
         deployed(self.call(request, async |c, r| c.stop_stack(r).await).await?)
     }
 
-    /// Lets nodes fetch the images of a stack as it is, or as it would be with this spec. The answers come one by one.
+    /// Pulls the images of `spec`, or of the deployed stack without one, onto the nodes. Streams one result
+    /// per node and image.
     ///
     /// # Errors
-    /// When there is no such stack, or no node that could run it.
+    /// Fails if the stack does not exist or no node can run it.
     pub async fn pull_stack(
         &mut self,
         wanted: &str,
@@ -149,10 +152,10 @@ impl Cluster {
         }))
     }
 
-    /// One revision of a stack in full; zero: the newest.
+    /// Returns a stack revision with its service specs. Zero selects the latest.
     ///
     /// # Errors
-    /// When there is no such stack or revision.
+    /// Fails if the stack or revision does not exist.
     pub async fn stack_revision(&mut self, wanted: &str, number: u64) -> anyhow::Result<StackRevisionDetail> {
         let request = wire::GetStackRevisionRequest {
             r#ref: wanted.to_owned(),
@@ -163,10 +166,10 @@ impl Cluster {
         revision_detail(answer.await?)
     }
 
-    /// Stacks.
+    /// Lists stacks.
     ///
     /// # Errors
-    /// For an unknown filter, or when no manager answers.
+    /// Fails if a filter is unknown or no manager responds.
     pub async fn stacks(&mut self, filters: Vec<String>) -> anyhow::Result<Vec<StackRow>> {
         let request = wire::ListRequest {
             filters,
@@ -183,10 +186,10 @@ impl Cluster {
         answer.stacks.into_iter().map(row).collect()
     }
 
-    /// One stack.
+    /// Looks up a stack.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the stack does not exist.
     pub async fn stack(&mut self, wanted: &str) -> anyhow::Result<Stack> {
         let request = wire::GetRequest {
             r#ref: wanted.to_owned(),
@@ -195,10 +198,10 @@ impl Cluster {
         read(self.call(request, async |c, r| c.get_stack(r).await).await?)
     }
 
-    /// Removes a stack with its services, networks, secrets and configs; volumes stay.
+    /// Removes a stack with its services, networks, secrets and configs. Volumes are kept.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the stack does not exist.
     pub async fn remove_stack(&mut self, wanted: &str) -> anyhow::Result<Created> {
         let request = wire::RemoveRequest {
             request_id: request_id(),

@@ -1,4 +1,4 @@
-//! What the cluster answers about stacks, as rows of domain types.
+//! Response types of the stack RPCs, and their conversion from protobuf messages.
 
 use std::collections::BTreeMap;
 
@@ -10,25 +10,25 @@ use shoal_proto::wire;
 
 use super::rows::{read, read_some};
 
-/// What a deployment, a rollback or a restart did, or would do.
+/// The result or dry-run plan of a stack deploy, rollback or restart.
 #[derive(Debug, Clone)]
 pub struct StackDeployed {
-    /// The stack's id.
+    /// The stack ID.
     pub id: String,
-    /// Number of its revision.
+    /// The stack's revision number.
     pub revision: u64,
-    /// Raft index of the write.
+    /// The Raft index of the write.
     pub index: u64,
-    /// What happened to each thing.
+    /// The change to each object.
     pub changes: Vec<StackChange>,
-    /// To be shown.
+    /// Warnings to show to the user.
     pub warnings: Vec<String>,
-    /// Of a plan: what ids in its specs stand for.
+    /// Dry run only: display names for the IDs in the specs.
     pub names: SpecNames,
 }
 
 impl StackDeployed {
-    /// A deploy that is known only by the revision that it made.
+    /// Creates a result with no list of changes, for waiting on a revision that this process did not deploy.
     #[must_use]
     pub fn of_revision(stack: &Stack, revision: u64) -> Self {
         Self {
@@ -42,83 +42,85 @@ impl StackDeployed {
     }
 }
 
-/// What happened to one thing.
+/// The change to one object of a stack.
 #[derive(Debug, Clone, Default)]
 pub struct StackChange {
-    /// service, network, secret, config.
+    /// `service`, `network`, `secret` or `config`.
     pub kind: String,
-    /// Its full name.
+    /// The object's full name.
     pub name: String,
-    /// Its id.
+    /// The object's ID.
     pub id: String,
-    /// created, updated, unchanged, removed, rolled back, restarted; relabelled: a secret or config whose bytes stay.
+    /// `created`, `updated`, `unchanged`, `removed`, `rolled back`, `restarted`, or `relabelled` for a secret
+    /// or config with unchanged data.
     pub what: String,
-    /// Of a plan: a service as it is.
+    /// Dry run only: the service's current spec.
     pub before: Option<ServiceSpec>,
-    /// Of a plan: a service as it would be.
+    /// Dry run only: the service's new spec.
     pub after: Option<ServiceSpec>,
-    /// Of a plan: its tasks would be replaced.
+    /// Dry run only: whether the service's tasks would be replaced.
     pub rolls: bool,
-    /// Who scaled it, where that number stays.
+    /// Who scaled the service since the last deploy, if that replica count is kept.
     pub scaled_by: Option<String>,
-    /// Settings that are as the file says again, with who had changed each and when.
+    /// Manually changed settings that the deploy resets to the file's values, each with who changed it and
+    /// when.
     pub set_back: BTreeMap<String, (String, Timestamp)>,
-    /// Of an outcome: the digest that its image was pinned to, and the other one that it is now.
+    /// Applied changes only: the image's old and new digest, if it changed.
     pub digests: Option<(String, String)>,
-    /// Who made it run another content than the newest revision says, and when.
+    /// The cause and time of a change that made the service drift from the stack's latest revision.
     pub drift: Option<(Cause, Timestamp)>,
-    /// Of a plan: how many of its tasks would be on which node.
+    /// Dry run only: the number of tasks that each node would run.
     pub places: BTreeMap<String, u64>,
-    /// Of a plan: why others would have no place.
+    /// Dry run only: why the remaining tasks would stay pending.
     pub waits: Vec<String>,
 }
 
 impl StackChange {
-    /// In a few words: `created service shop_web`.
+    /// Returns a summary such as `created service shop_web`.
     #[must_use]
     pub fn words(&self) -> String {
         format!("{} {} {}", self.what, self.kind, self.name)
     }
 }
 
-/// A node has an image now, or cannot get it.
+/// The result of pulling one image on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImagePulled {
     /// The node's name.
     pub node: String,
-    /// The image.
+    /// The image reference.
     pub image: String,
-    /// What went wrong; empty: it is there.
+    /// The error message, or empty on success.
     pub error: String,
-    /// Images and nodes in all.
+    /// The total number of results in the stream.
     pub total: u64,
 }
 
-/// What ids inside of specs stand for.
+/// Maps the IDs inside service specs to values for display.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SpecNames {
-    /// Names of networks by id.
+    /// Network names by ID.
     pub networks: BTreeMap<String, String>,
-    /// Numbers of versions of secrets and configs by id.
+    /// Secret and config version numbers by ID.
     pub versions: BTreeMap<String, u64>,
 }
 
-/// One revision of a stack in full.
+/// A stack revision with its service specs.
 #[derive(Debug, Clone)]
 pub struct StackRevisionDetail {
     /// The stack's name.
     pub name: String,
-    /// The stack's id.
+    /// The stack ID.
     pub id: String,
-    /// The revision.
+    /// The revision's record.
     pub revision: StackRevision,
-    /// Its services by name.
+    /// The service specs, sorted by name.
     pub services: Vec<ServiceSpec>,
-    /// Services whose content is not kept any more.
+    /// Services for which this revision's spec is no longer retained.
     pub lost: Vec<String>,
-    /// What ids in the services stand for.
+    /// Display names for the IDs in the specs.
     pub names: SpecNames,
-    /// Number of the newest revision.
+    /// The number of the stack's latest revision.
     pub newest: u64,
 }
 

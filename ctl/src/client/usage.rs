@@ -1,37 +1,38 @@
-//! What tasks use of their nodes, as the nodes' agents measure it.
+//! The RPC behind `shoal top`: resource usage of tasks, as measured by the agents.
 
 use shoal_proto::usage::Usage;
 use shoal_proto::wire;
 
 use super::Cluster;
 
-/// One look at tasks.
+/// One sample of the resource usage of a set of tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Look {
-    /// Those that run.
+    /// The usage of each running task.
     pub tasks: Vec<TaskUsage>,
-    /// Nodes that did not answer, and why.
+    /// One message for each node that did not respond, with the reason.
     pub missing: Vec<String>,
 }
 
-/// What one task uses.
+/// The resource usage of one task.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TaskUsage {
-    /// Its id.
+    /// The task ID.
     pub task: String,
-    /// `web.1`.
+    /// The task's name, such as `web.1`.
     pub name: String,
-    /// Its node's name.
+    /// The node's name.
     pub node: String,
-    /// In numbers.
+    /// The measured values.
     pub usage: Usage,
 }
 
 impl Cluster {
-    /// Measures the tasks of these services and nodes, and these tasks; none named: all.
+    /// Measures the tasks selected by the given services, nodes and tasks. An empty list selects all tasks.
     ///
     /// # Errors
-    /// When something is not known, or no manager answers. A node that is silent is named in the answer.
+    /// Fails if a name is unknown or no manager responds. An unresponsive node is not an error, and is listed
+    /// in the result.
     pub async fn measure(&mut self, of: &[String]) -> anyhow::Result<Look> {
         let request = wire::MeasureTasksRequest { refs: of.to_vec() };
         let answer = self.call(request, async |c, r| c.measure_tasks(r).await).await?;

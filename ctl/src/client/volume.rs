@@ -1,4 +1,4 @@
-//! Calls about volumes: what the nodes have, beside what the cluster knows.
+//! RPCs for volumes. Listings combine the cluster's records with the volumes that the nodes report.
 
 use std::collections::BTreeMap;
 
@@ -11,94 +11,94 @@ use super::rows::{Created, created, read};
 use super::{Cluster, explain};
 use crate::clock::request_id;
 
-/// All volumes that were asked for.
+/// The result of listing volumes.
 #[derive(Debug, Clone, Default)]
 pub struct Volumes {
-    /// By name, then by node.
+    /// The volumes, sorted by name and then by node.
     pub rows: Vec<VolumeRow>,
-    /// Names of the nodes that were not heard, and why.
+    /// The name of each node that did not respond, with the reason.
     pub silent: Vec<(String, String)>,
 }
 
 /// One volume on one node.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeRow {
-    /// Its name.
+    /// The volume's name.
     pub name: String,
-    /// The node's id.
+    /// The node ID.
     pub node_id: String,
-    /// The node's name; empty when it is in the cluster no more.
+    /// The node's name, or empty if it has left the cluster.
     pub node: String,
-    /// As the cluster knows it.
+    /// The cluster's record of the volume, if any.
     pub known: Option<Volume>,
-    /// As its node has it.
+    /// The volume as its node reported it, if it did.
     pub seen: Option<VolumeSeen>,
-    /// Its node was asked and has answered.
+    /// Whether the node was queried and responded.
     pub answered: bool,
-    /// The service whose data it is; empty where that is gone.
+    /// The name of the service that owns the data, or empty if that service was removed.
     pub service: String,
-    /// The stack that made it; empty without one.
+    /// The name of the stack that created the volume, or empty.
     pub stack: String,
 }
 
-/// A volume on its node.
+/// A volume as reported by the Engine on its node.
 #[derive(Debug, Clone, Default)]
 pub struct VolumeSeen {
-    /// `local`, or a plugin.
+    /// `local`, or the name of a plugin.
     pub driver: String,
-    /// Of the driver.
+    /// The driver options.
     pub options: BTreeMap<String, String>,
-    /// Labels.
+    /// The volume's labels.
     pub labels: BTreeMap<String, String>,
-    /// Where its files are.
+    /// The path of its data on the host.
     pub mountpoint: String,
-    /// When it was made; zero: not known.
+    /// The creation time, or zero if unknown.
     pub created_at: Timestamp,
-    /// On the disk.
+    /// The disk usage, if it was computed.
     pub size_bytes: Option<u64>,
-    /// Names of the containers that have it and have not ended.
+    /// Names of the containers that mount the volume and have not exited.
     pub users: Vec<String>,
 }
 
-/// Whether it is counted what volumes take on the disk.
+/// Whether a listing includes the disk usage of each volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sizes {
-    /// Takes a few seconds.
+    /// Computes the sizes, which takes a few seconds.
     Count,
-    /// Not wanted.
+    /// Omits the sizes.
     Leave,
 }
 
-/// What is saved, and how.
+/// Options for a volume backup.
 #[derive(Debug, Clone, Default)]
 pub struct Backup {
-    /// The volume.
+    /// The volume's name.
     pub name: String,
-    /// Its node; empty where only one has it.
+    /// The volume's node. May be empty if only one node has the volume.
     pub node: String,
-    /// Although a task may change it meanwhile.
+    /// Allows the backup even though a running task may write to the volume.
     pub live: bool,
-    /// Run in the task that uses it, before and after; empty: nothing.
+    /// A command to run in the volume's task before the backup. Empty for none.
     pub before: String,
-    /// See `before`.
+    /// A command to run in the volume's task after the backup. Empty for none.
     pub after: String,
 }
 
-/// What is brought back.
+/// Options for a volume restore.
 #[derive(Debug, Clone, Default)]
 pub struct Restore {
-    /// The volume.
+    /// The volume's name.
     pub name: String,
-    /// Its node; empty where only one has it.
+    /// The volume's node. May be empty if only one node has the volume.
     pub node: String,
-    /// What it holds may go.
+    /// Allows overwriting the volume's existing data.
     pub replace: bool,
 }
 
 /// A request to move volumes, or to cancel their move.
 #[derive(Debug, Clone, Default)]
 pub struct Move {
-    /// The volumes.
+    /// The volume names.
     pub names: Vec<String>,
     /// The source node. It may be empty if only one node has each volume.
     pub from: String,
@@ -118,10 +118,10 @@ pub struct StartedMove {
 }
 
 impl Cluster {
-    /// Starts or cancels a move.
+    /// Starts or cancels a volume move.
     ///
     /// # Errors
-    /// When the cluster refuses it.
+    /// Fails if the cluster rejects the request.
     pub async fn move_volumes(&mut self, asked: Move) -> anyhow::Result<StartedMove> {
         let request = wire::MoveVolumesRequest {
             request_id: request_id(),
@@ -139,10 +139,11 @@ impl Cluster {
         })
     }
 
-    /// The volumes of a move, each with the name of its node. `None` if the manager does not know of the move yet.
+    /// Returns the volumes of a move, each with the name of its node, or `None` if this manager has not
+    /// applied the move yet.
     ///
     /// # Errors
-    /// When no manager responds.
+    /// Fails if no manager responds.
     pub async fn moved_volumes(
         &mut self,
         started: &StartedMove,
@@ -167,10 +168,10 @@ impl Cluster {
             .map(Some)
     }
 
-    /// Volumes of all nodes.
+    /// Lists the volumes on all nodes.
     ///
     /// # Errors
-    /// For an unknown filter, or when no manager answers.
+    /// Fails if a filter is unknown or no manager responds.
     pub async fn volumes(&mut self, filters: Vec<String>, sizes: Sizes) -> anyhow::Result<Volumes> {
         let request = wire::ListVolumesRequest {
             filters,
@@ -186,10 +187,10 @@ impl Cluster {
         })
     }
 
-    /// Removes a volume with its data. `node` may be empty where only one has it.
+    /// Removes a volume and its data. `node` may be empty if only one node has the volume.
     ///
     /// # Errors
-    /// When something uses it, or its node does not answer.
+    /// Fails if the volume is in use or its node does not respond.
     pub async fn remove_volume(&mut self, name: &str, node: &str) -> anyhow::Result<Created> {
         let request = wire::RemoveVolumeRequest {
             request_id: request_id(),
@@ -200,10 +201,11 @@ impl Cluster {
         Ok(created(name.to_owned(), done.index, done.warnings))
     }
 
-    /// The files of a volume, packed, as they come. They are whole only if they end as `shoal_proto::backup` says.
+    /// Streams an archive of a volume's files. The archive is complete only if it ends as
+    /// `shoal_proto::backup` specifies.
     ///
     /// # Errors
-    /// When it is not there, or in use.
+    /// Fails if the volume does not exist or is in use.
     pub async fn backup_volume(
         &mut self,
         asked: &Backup,
@@ -221,10 +223,11 @@ impl Cluster {
         Ok(pieces.map(|piece| piece.map(|piece| piece.bytes).map_err(|status| explain(&status))))
     }
 
-    /// Sends a backup, in pieces of at most 64 KiB. All of it is restored or nothing.
+    /// Restores a volume atomically from an archive, sent in chunks of at most 64 KiB.
     ///
     /// # Errors
-    /// When the volume is in use, or holds data that is not to go, or the backup is not whole.
+    /// Fails if the volume is in use, if it holds data and `replace` is not set, or if the archive is
+    /// incomplete.
     pub async fn restore_volume(
         &mut self,
         asked: &Restore,

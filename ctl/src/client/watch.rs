@@ -1,4 +1,5 @@
-//! Being told that something changed, without being told what: whoever waits then looks again.
+//! Change notifications for polling loops. A notification carries no data, so the caller reads the state
+//! again after each one.
 
 use std::time::Duration;
 
@@ -8,19 +9,19 @@ use tonic::Streaming;
 
 use super::Cluster;
 
-/// A look is taken at least this often, whatever the watch says.
+/// Maximum wait for a notification. The caller polls at least this often, even if the watch is idle.
 const LOOK_AT_LEAST_EVERY: Duration = Duration::from_secs(2);
-/// Changes that come together are looked at together.
+/// Window in which a burst of changes is merged into one notification.
 const GATHER: Duration = Duration::from_millis(100);
 
-/// Changes of some services and their tasks.
+/// Watches a set of services and their tasks for changes.
 pub struct Changes {
     services: Vec<String>,
     stream: Option<Streaming<wire::WatchEvent>>,
 }
 
 impl Changes {
-    /// Of the services with these ids; empty: of all.
+    /// Creates a watcher for the services with these IDs, or for all services if the list is empty.
     #[must_use]
     pub const fn of(services: Vec<String>) -> Self {
         Self {
@@ -29,7 +30,8 @@ impl Changes {
         }
     }
 
-    /// Waits until something may have changed. A watch that breaks is opened anew, through another manager if need be.
+    /// Waits until the state may have changed. A broken watch is reopened on the next call, through another
+    /// manager if necessary.
     pub async fn next(&mut self, cluster: &mut Cluster) {
         if self.stream.is_none() {
             self.stream = self.open(cluster).await;
@@ -58,7 +60,7 @@ impl Changes {
     }
 }
 
-/// Whether a change came; false when the stream is over. Signs of life are no changes.
+/// Waits for a change, skipping keepalives. Returns `false` if the stream has ended.
 async fn changed(stream: &mut Streaming<wire::WatchEvent>) -> bool {
     loop {
         match stream.message().await {
@@ -71,6 +73,6 @@ async fn changed(stream: &mut Streaming<wire::WatchEvent>) -> bool {
 
 async fn gather(stream: &mut Streaming<wire::WatchEvent>) {
     let all = async { while changed(stream).await {} };
-    // Running out of time is the usual end: what came until then is looked at together.
+    // The timeout is the normal exit. It ends the debounce window.
     timeout(GATHER, all).await.ok();
 }

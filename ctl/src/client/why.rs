@@ -1,103 +1,103 @@
-//! Why something is as it is, as the managers tell it.
+//! The RPC behind `shoal why`: the managers' explanation of an object's state.
 
 use shoal_proto::time::Timestamp;
 use shoal_proto::wire;
 
 use super::Cluster;
 
-/// What is to be said of a task, a service or a node.
+/// An explanation of the state of a task, service or node.
 #[derive(Debug, Clone, Default)]
 pub struct Explanation {
-    /// task, service, node.
+    /// `task`, `service` or `node`.
     pub kind: String,
-    /// Its id.
+    /// The object's ID.
     pub id: String,
-    /// `web.2`, `web`, or the host's name.
+    /// The object's name: `web.2`, `web`, or a hostname.
     pub name: String,
-    /// The one line that answers.
+    /// A one-line summary.
     pub summary: String,
-    /// What else bears on it.
+    /// Other relevant facts, one line each.
     pub facts: Vec<String>,
-    /// What each node says to a task that waits, the nearest first.
+    /// For a pending task, the scheduler's result for each node, closest to fitting first.
     pub verdicts: Vec<Verdict>,
-    /// Nodes whose verdict is left out.
+    /// The number of nodes omitted from that list.
     pub verdicts_left_out: u64,
-    /// What would help, the nearest first.
+    /// Suggested fixes, closest first. Any one of them makes the task schedulable.
     pub fixes: Vec<Fix>,
-    /// What is not as wanted.
+    /// Deviations from the desired state.
     pub matters: Vec<Matter>,
-    /// How it came to this, oldest first.
+    /// The events that led to this state, oldest first.
     pub causes: Vec<Cause>,
-    /// Raft index of the answer.
+    /// The Raft index of the response.
     pub index: u64,
 }
 
-/// One node's.
+/// Whether one node can run a pending task, and why not.
 #[derive(Debug, Clone, Default)]
 pub struct Verdict {
-    /// Which.
+    /// The node ID.
     pub node: String,
-    /// Its hostname.
+    /// The node's hostname.
     pub name: String,
-    /// All that stands in the way; none: it could take the task.
+    /// Every reason why the node is unsuitable. Empty if it could run the task.
     pub words: Vec<String>,
-    /// The amounts of which it has too little.
+    /// The resources of which the node has too little.
     pub shortfalls: Vec<Shortfall>,
 }
 
-/// An amount of which a node has too little.
+/// A resource of which a node has too little for a task.
 #[derive(Debug, Clone, Default)]
 pub struct Shortfall {
-    /// cpus, memory, pids.
+    /// `cpus` (in billionths of a core), `memory` (in bytes) or `pids`.
     pub what: String,
-    /// What the task needs.
+    /// The amount that the task requires.
     pub needs: u64,
-    /// What is free.
+    /// The amount available on the node.
     pub free: u64,
-    /// What the node has in all.
+    /// The node's total capacity.
     pub has: u64,
-    /// What is too little.
+    /// The amount by which the node falls short.
     pub missing: u64,
 }
 
-/// A change that would help.
+/// A suggested fix.
 #[derive(Debug, Clone, Default)]
 pub struct Fix {
-    /// In words.
+    /// A description of the fix.
     pub words: String,
-    /// Commands that do it.
+    /// The commands that apply it.
     pub commands: Vec<String>,
 }
 
-/// One thing that is not as wanted.
+/// One deviation from the desired state.
 #[derive(Debug, Clone, Default)]
 pub struct Matter {
-    /// `web.2`.
+    /// The affected slot, such as `web.2`.
     pub name: String,
-    /// Its task; empty without one.
+    /// The task ID, or empty if there is no task.
     pub task: String,
-    /// Its node's name; empty without one.
+    /// The node's name, or empty if there is no node.
     pub node: String,
-    /// Where it stands.
+    /// A one-word status.
     pub stands: String,
-    /// Why.
+    /// The reason for that status.
     pub reason: String,
 }
 
-/// One link of the chain.
+/// One event in the chain that led to the current state.
 #[derive(Debug, Clone)]
 pub struct Cause {
-    /// When.
+    /// When the event occurred.
     pub at: Timestamp,
-    /// What happened.
+    /// A description of the event.
     pub what: String,
 }
 
 impl Cluster {
-    /// Why a task, a service or a node is as it is. With an empty `kind`, whichever is meant.
+    /// Explains the state of a task, service or node. An empty `kind` matches any of the three.
     ///
     /// # Errors
-    /// When there is none, or several.
+    /// Fails if `wanted` matches no object or is ambiguous.
     pub async fn why(&mut self, wanted: &str, kind: &str) -> anyhow::Result<Explanation> {
         let request = wire::GetExplanationRequest {
             r#ref: wanted.to_owned(),

@@ -1,4 +1,4 @@
-//! `shoal stack wait` and `shoal service wait`: attach to a change that another command started.
+//! `shoal stack wait` and `shoal service wait`: wait for a change that another command started.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ use crate::wait::{self, Goal, WaitArgs};
 pub struct ServiceWaitArgs {
     #[command(flatten)]
     wait: WaitArgs,
-    /// Names, ids or unique prefixes
+    /// Service names, IDs or unique prefixes
     #[arg(required = true)]
     services: Vec<String>,
 }
@@ -31,7 +31,7 @@ pub struct ServiceWaitArgs {
 pub struct StackWaitArgs {
     #[command(flatten)]
     wait: WaitArgs,
-    /// The stack
+    /// Stack name
     stack: String,
 }
 
@@ -48,7 +48,7 @@ pub(super) async fn services(session: &Session, args: ServiceWaitArgs) -> anyhow
     args.wait.carry_out(attach).await
 }
 
-/// A rollback is a failure, unless an operator requested it.
+/// Selects the wait goal for a service. A rollback counts as a failure unless an operator requested it.
 fn goal(service: &Service) -> Goal {
     let rollback = service
         .rollout
@@ -86,7 +86,7 @@ pub(super) async fn stack(session: &Session, args: StackWaitArgs) -> anyhow::Res
     args.wait.carry_out(attach).await
 }
 
-/// The newest revision, or the failed one before it if the cluster made the newest to undo that.
+/// Returns the latest revision, or the failed revision before it if the latest is its automatic rollback.
 fn newest_deploy(stack: &Stack) -> Option<&StackRevision> {
     let was_undone = |revision: &StackRevision| {
         revision

@@ -1,4 +1,4 @@
-//! `shoal cluster`: status, rules and join tokens.
+//! `shoal cluster`: status, settings, join tokens, keys, upgrades and backups.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
@@ -13,58 +13,58 @@ use crate::render::output::say;
 use crate::session::Session;
 use crate::values::{duration_ms, show_duration};
 
-/// Commands about the cluster.
+/// Subcommands of `shoal cluster`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Show whether anything is broken, and the state of managers and nodes
+    /// Show the health of the cluster and the state of its managers and nodes
     #[command(
         after_help = "Examples:\n  shoal cluster status --check\n  shoal cluster status --format json\n  shoal cluster status --stale"
     )]
     Status(cluster_status::StatusArgs),
-    /// Show the cluster's rules
+    /// Display the cluster settings
     Inspect(ShownArgs),
-    /// Change rules that hold for the whole cluster
+    /// Update the cluster settings
     #[command(
         after_help = "Examples:\n  shoal cluster update --dispatcher-heartbeat 1s\n  shoal cluster update --log-driver local --log-opt max-size=10m"
     )]
     Update(Box<cluster_update::UpdateArgs>),
-    /// Print the token that admits a worker, a manager or an operator's workstation
+    /// Print the join token for a worker, manager or operator
     #[command(
         after_help = "Examples:\n  shoal cluster join-token worker --rotate\n  shoal cluster join-token worker --one-use --valid 30m"
     )]
     JoinToken(JoinTokenArgs),
-    /// Print the root certificate, or replace it
+    /// Print or rotate the root CA certificate
     #[command(after_help = "Examples:\n  shoal cluster ca\n  shoal cluster ca --rotate")]
     Ca(cluster_keys::CaArgs),
-    /// Print the key that managers need to start, or replace it
+    /// Print or rotate the key that unlocks the managers at startup
     #[command(
         after_help = "Examples:\n  shoal cluster unlock-key --quiet\n  shoal cluster unlock-key --rotate"
     )]
     UnlockKey(cluster_keys::UnlockKeyArgs),
-    /// Show how far an upgrade is, or finish it
+    /// Show the progress of an upgrade, or finish it
     #[command(
         after_help = "Install the new version on one manager after another, then finish the upgrade.\n\n\
         Examples:\n  shoal cluster upgrade\n  shoal cluster upgrade --finish"
     )]
     Upgrade(version::UpgradeArgs),
-    /// Write an encrypted backup of the cluster's state
+    /// Write an encrypted backup of the cluster state
     #[command(after_help = cluster_backup::HELP)]
     Backup(Timed<cluster_backup::BackupArgs>),
-    /// Verify a backup, and print its time, index, version and contents; needs no cluster
+    /// Verify a backup offline and print its time, index, version and contents
     #[command(
         after_help = "Example:\n  shoal cluster inspect-backup --passphrase-file passphrase.txt cluster.age"
     )]
     InspectBackup(cluster_backup::InspectBackupArgs),
-    /// After `shoal-manager restore`: start scheduling
+    /// Resume scheduling after `shoal-manager restore`
     #[command(
         after_help = "`shoal cluster status` lists where the nodes differ from the backup.\n\nExample:\n  shoal cluster resume"
     )]
     Resume {
-        /// Resume although some nodes have not reconnected; their tasks are replaced on other nodes
+        /// Resume even if some nodes have not reconnected; their tasks are replaced on other nodes
         #[arg(short, long)]
         force: bool,
     },
-    /// After a recovery or a restore: remove the containers that only the lost managers knew of
+    /// Remove containers that are unknown to the cluster after a recovery or restore
     #[command(after_help = "Examples:\n  shoal cluster purge --force")]
     Purge(ConfirmArgs),
 }
@@ -72,30 +72,30 @@ pub enum Command {
 /// Arguments of `cluster join-token`.
 #[derive(Debug, Args)]
 pub struct JoinTokenArgs {
-    /// Who is to be admitted
+    /// Role that the token grants
     role: TokenRole,
-    /// Make a new token; the old one, and open one-use tokens of the role, admit nobody any more
+    /// Rotate the token; invalidates the old token and the role's unused one-use tokens
     #[arg(long)]
     rotate: bool,
-    /// Make a token that admits once, and leave the others as they are
+    /// Create a one-use token; other tokens stay valid
     #[arg(long, conflicts_with = "rotate")]
     one_use: bool,
-    /// How long the one-use token is good, at most 720h
+    /// Lifetime of the one-use token, at most 720h
     #[arg(long, value_name = "DURATION", default_value = "1h", requires = "one_use")]
     valid: String,
-    /// Print the token alone
+    /// Only print the token
     #[arg(short, long)]
     quiet: bool,
 }
 
-/// Who a token admits.
+/// The role that a join token grants.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum TokenRole {
-    /// A host that runs tasks.
+    /// A node that runs tasks
     Worker,
-    /// A host that keeps the state, too.
+    /// A node that also stores the cluster state
     Manager,
-    /// A workstation.
+    /// A workstation that runs the CLI
     Operator,
 }
 

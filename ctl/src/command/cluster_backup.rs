@@ -37,7 +37,7 @@ pub struct BackupArgs {
     /// File to write, or - for standard output
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, group = "destination")]
     output: Option<PathBuf>,
-    /// Write a file named after the time into this directory
+    /// Write a timestamped file to this directory
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath, group = "destination")]
     directory: Option<PathBuf>,
     /// After a successful backup, delete all but the newest N backups in the directory
@@ -46,7 +46,7 @@ pub struct BackupArgs {
     /// Encrypt to this age public key instead of a passphrase (repeatable)
     #[arg(short, long, value_name = "KEY")]
     recipient: Vec<String>,
-    /// Read the passphrase from the first line of this file, instead of asking for it
+    /// Read the passphrase from the first line of this file instead of prompting
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "recipient")]
     passphrase_file: Option<PathBuf>,
 }
@@ -54,15 +54,15 @@ pub struct BackupArgs {
 /// Arguments of `cluster inspect-backup`.
 #[derive(Debug, Args)]
 pub struct InspectBackupArgs {
-    /// Read the passphrase from the first line of this file, instead of asking for it
+    /// Read the passphrase from the first line of this file instead of prompting
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     passphrase_file: Option<PathBuf>,
-    /// File with the age private key, for a backup that is encrypted to a public key
+    /// File with the age private key, for a backup encrypted to a public key
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with = "passphrase_file")]
     identity: Option<PathBuf>,
     #[command(flatten)]
     output: FormatArgs,
-    /// A file that `shoal cluster backup` wrote
+    /// Backup file written by `shoal cluster backup`
     #[arg(value_hint = ValueHint::FilePath)]
     file: PathBuf,
 }
@@ -164,8 +164,8 @@ async fn save(
     Ok((manifest, size))
 }
 
-/// Deletes the oldest backups in `directory`. It touches only files with a generated name, and never `newest`, even if the clock
-/// was set back.
+/// Deletes all but the latest `keep` backups in `directory`. Only files with a generated name are deleted,
+/// and never `newest`, even if the clock was set back.
 fn prune(directory: &Path, newest: &Path, keep: NonZero<usize>) -> io::Result<()> {
     let mut older = Vec::new();
     for entry in std::fs::read_dir(directory)? {

@@ -1,4 +1,4 @@
-//! `shoal cluster ca` and `shoal cluster unlock-key`: what guards the cluster.
+//! `shoal cluster ca` and `shoal cluster unlock-key`: print and rotate the root CA and the unlock key.
 
 use std::time::Duration;
 
@@ -13,19 +13,19 @@ use crate::render::output::say;
 use crate::session::Session;
 use crate::values::duration_ms;
 
-/// Between two looks at a rotation.
+/// Poll interval while waiting for a CA rotation.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
 /// Arguments of `cluster ca`.
 #[derive(Debug, Args)]
 pub struct CaArgs {
-    /// Replace it on all nodes, or wait for the rotation that is under way
+    /// Rotate the root CA on all nodes, or wait for the rotation in progress
     #[arg(long)]
     rotate: bool,
-    /// Do not wait for the nodes
+    /// Exit immediately instead of waiting for the nodes
     #[arg(short, long, requires = "rotate")]
     detach: bool,
-    /// Stop waiting after so long without progress
+    /// Stop waiting after this long without progress
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration_ms, requires = "rotate")]
     timeout: u64,
     #[command(flatten)]
@@ -35,10 +35,10 @@ pub struct CaArgs {
 /// Arguments of `cluster unlock-key`.
 #[derive(Debug, Args)]
 pub struct UnlockKeyArgs {
-    /// Make a new one; each manager seals its log anew
+    /// Rotate the unlock key; each manager re-encrypts its Raft log
     #[arg(long)]
     rotate: bool,
-    /// Print the key alone
+    /// Only print the key
     #[arg(short, long)]
     quiet: bool,
 }
@@ -101,7 +101,7 @@ pub(super) async fn unlock_key(session: &Session, args: UnlockKeyArgs) -> anyhow
     Ok(Exit::Done)
 }
 
-/// Turns autolock on or off, and says what follows.
+/// Enables or disables autolock, and prints the unlock key if there is one.
 pub(super) async fn set_autolock(cluster: &mut Cluster, how: LockChange) -> anyhow::Result<()> {
     let (key, warnings) = cluster.autolock(how).await?;
     say(&key.map_or_else(

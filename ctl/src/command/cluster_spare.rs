@@ -1,4 +1,4 @@
-//! One line of `cluster status`: whether any one node may be lost.
+//! Formats the spare capacity in `cluster status`: whether the cluster can absorb the loss of any one node.
 
 use serde_json::{Value, json};
 

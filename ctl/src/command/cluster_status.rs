@@ -1,4 +1,4 @@
-//! `shoal cluster status`.
+//! `shoal cluster status`: prints the cluster's health, object counts and managers.
 
 use clap::Args;
 use serde_json::json;
@@ -15,7 +15,7 @@ use crate::session::Session;
 /// Arguments of `cluster status`.
 #[derive(Debug, Args)]
 pub struct StatusArgs {
-    /// Exit with 8 if anything needs attention. Without a quorum the exit code is always 6
+    /// Exit with code 8 if anything needs attention. Without quorum, the exit code is always 6
     #[arg(long)]
     check: bool,
     #[command(flatten)]
@@ -68,13 +68,13 @@ fn health_report(status: &ClusterStatus) -> String {
 }
 
 fn summary(status: &ClusterStatus) -> String {
-    // Without a quorum, the counts are those of the last moment that had one.
+    // Without quorum, the counts date from the last time there was one.
     let then = if status.quorum_lost { " (last known)" } else { "" };
     let margin = match status.managers_may_be_lost {
         _ if status.quorum_lost => "no quorum".to_owned(),
         count => format!("{count} more may be lost"),
     };
-    // The spare capacity assumes that everything else works.
+    // Spare capacity is only meaningful if the cluster has no other problems.
     let spare = status.spare.as_ref().filter(|_| status.problems.is_empty());
     let lines = [
         ("Cluster:", Some(status.id.clone())),

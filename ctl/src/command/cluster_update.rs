@@ -1,4 +1,4 @@
-//! `shoal cluster update`: the rules that hold for the whole cluster.
+//! `shoal cluster update`: changes the cluster-wide settings.
 
 use anyhow::{bail, ensure};
 use clap::{Args, ValueEnum};
@@ -14,61 +14,63 @@ use crate::render::output::say;
 use crate::session::Session;
 use crate::values::{duration_ms, show_duration};
 
-/// Arguments of `cluster update`. What is not given stays as it is.
+/// Arguments of `cluster update`. Omitted settings are left unchanged.
 #[derive(Debug, Args)]
 pub struct UpdateArgs {
-    /// How often an agent says that it lives
+    /// Interval between agent heartbeats
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     dispatcher_heartbeat: Option<u64>,
-    /// Heartbeats that may be missing before a node is down
+    /// Number of missed heartbeats before a node is marked down
     #[arg(long, value_name = "N")]
     heartbeat_misses: Option<u32>,
-    /// How long an Engine may be silent before its node is down
+    /// How long an Engine may be unresponsive before its node is marked down
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     engine_grace: Option<u64>,
-    /// How long an update waits for a node to say that its network knows of a change
+    /// How long an update waits for a node to acknowledge a network change
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     ack_timeout: Option<u64>,
-    /// Tasks given up in one minute when nodes are lost; 0: no bound, but 60 while more than a third of them are
+    /// Maximum tasks evicted from lost nodes per minute; 0 is unlimited, or 60 while over a third of the
+    /// nodes are lost
     #[arg(long, value_name = "N")]
     evictions_per_minute: Option<u32>,
-    /// Ended tasks that are kept per slot
+    /// Number of terminated tasks to retain per slot
     #[arg(long, value_name = "N")]
     task_history_limit: Option<u32>,
-    /// Revisions that are kept per service
+    /// Number of revisions to retain per service
     #[arg(long, value_name = "N")]
     revision_history_limit: Option<u32>,
-    /// Versions that are kept of a secret or config, besides those that a revision names
+    /// Number of versions to retain per secret or config, in addition to those that a revision references
     #[arg(long, value_name = "N")]
     content_history_limit: Option<u32>,
-    /// Whether services may ask for what gives away their node: privileged, the host's processes or control groups, …
+    /// Allow privileged containers, host namespaces and sensitive host mounts
     #[arg(long, value_enum)]
     privileged: Option<Permission>,
-    /// Where subnets of networks are taken from that name none, such as 10.128.0.0/9; all pools at once
+    /// Address pool for networks without an explicit subnet, such as 10.128.0.0/9 (repeatable; replaces all
+    /// pools)
     #[arg(long, value_name = "SUBNET")]
     address_pool: Vec<Subnet>,
-    /// Length of such a subnet's prefix
+    /// Prefix length of the subnets allocated from the address pools
     #[arg(long, value_name = "BITS")]
     address_pool_prefix: Option<u8>,
-    /// Where nodes have their addresses of the overlay
+    /// Subnet for the nodes' own overlay addresses
     #[arg(long, value_name = "SUBNET")]
     overlay_subnet: Option<Subnet>,
-    /// How long certificates are good that are made from now on
+    /// Validity period of newly issued certificates
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     cert_expiry: Option<u64>,
-    /// Whether a manager that starts waits for the unlock key, without which its disk tells nothing
+    /// Require the unlock key to start a manager and decrypt its data
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     autolock: Option<bool>,
-    /// When a deploy asks the registry for the digest behind a tag, unless it has --resolve-image
+    /// When a deploy resolves image tags to digests; --resolve-image overrides it
     #[arg(long, value_name = "WHEN")]
     resolve_images: Option<ResolveImages>,
-    /// Whether nodes delete the images that Shoal pulled and that no kept revision names
+    /// Delete images that Shoal pulled once no retained revision references them
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     prune_images: Option<bool>,
-    /// Log driver of tasks that name none; engine-default uses the default of each node's Engine
+    /// Default log driver for tasks; engine-default uses the default of each node's Engine
     #[arg(long, value_name = "NAME")]
     log_driver: Option<String>,
-    /// Option of that log driver; with --log-driver, all its options
+    /// Option for --log-driver (repeatable; replaces all options)
     #[arg(long, value_name = "KEY=VALUE", requires = "log_driver")]
     log_opt: Vec<String>,
 }
@@ -76,18 +78,18 @@ pub struct UpdateArgs {
 /// The value of `--log-driver` that is stored as an empty driver name.
 const ENGINE_DEFAULT: &str = "engine-default";
 
-/// What is done with services that ask for more than their container.
+/// The policy for services that request access to their host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Permission {
-    /// They run
+    /// Accept such services
     Allow,
-    /// They are refused when they are made or changed
+    /// Reject such services on create and update
     Refuse,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ResolveImages {
-    /// At every deploy
+    /// On every deploy
     Always,
     /// When the image in the file differs from the running one
     Changed,
@@ -121,7 +123,7 @@ pub(super) async fn run(session: &Session, args: UpdateArgs) -> anyhow::Result<E
     Ok(Exit::Done)
 }
 
-/// Puts what is given into the rules; whether anything was.
+/// Applies the given flags to `spec`. Returns whether any setting was given.
 fn apply(spec: &mut ClusterSpec, args: UpdateArgs) -> anyhow::Result<bool> {
     fn set<T>(rule: &mut T, given: Option<T>) -> bool {
         given.map(|given| *rule = given).is_some()
@@ -169,7 +171,7 @@ fn apply(spec: &mut ClusterSpec, args: UpdateArgs) -> anyhow::Result<bool> {
     Ok(given.contains(&true))
 }
 
-/// The rules as an operator reads them.
+/// Formats the settings as human-readable text.
 pub(super) fn lines(spec: &ClusterSpec) -> String {
     let evictions = match spec.evictions_per_minute {
         0 => "no bound, but 60 a minute while more than a third of the nodes are lost".to_owned(),
@@ -240,7 +242,7 @@ pub(super) fn lines(spec: &ClusterSpec) -> String {
         .collect()
 }
 
-/// The rules with Docker's names, durations in nanoseconds, and ours where Docker has none.
+/// Formats the settings as JSON, using Docker's field names where they exist. Durations are in nanoseconds.
 pub(super) fn as_data(spec: &ClusterSpec) -> Value {
     json!({
         "Dispatcher": {

@@ -1,5 +1,5 @@
-//! `shoal completion`: the script for a shell; and `shoal __complete`, which the scripts ask. Neither fails for want of a
-//! cluster.
+//! `shoal completion` prints the completion script for a shell, and the script calls `shoal __complete` for
+//! candidates. Neither command fails if the cluster is unreachable.
 
 use std::ffi::OsString;
 
@@ -10,7 +10,7 @@ use crate::context::Contexts;
 use crate::exit::Exit;
 use crate::render::output::say;
 
-/// Below the options.
+/// Help text shown after the options.
 pub const HELP: &str = "Where the script goes, for yourself (make the folder first):
   bash  shoal completion bash > ~/.local/share/bash-completion/completions/shoal
   zsh   shoal completion zsh > ~/.zfunc/_shoal    # with `fpath+=~/.zfunc` before `compinit` in ~/.zshrc
@@ -29,14 +29,14 @@ second there are none.";
 /// Arguments of `completion`.
 #[derive(Debug, Args)]
 pub struct CompletionArgs {
-    /// Which shell is to read it
+    /// Shell to generate the script for
     shell: Shell,
 }
 
 /// Arguments of `__complete`.
 #[derive(Debug, Args)]
 pub struct CompleteArgs {
-    /// The words after the program's name, up to the one at the cursor
+    /// Arguments after the program name, up to and including the one at the cursor
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     words: Vec<OsString>,
 }
@@ -46,7 +46,8 @@ pub(crate) fn script(args: &CompletionArgs) -> Exit {
     Exit::Done
 }
 
-/// Candidates for a line of `command` that is being typed; `host` is the manager to ask where the line names none.
+/// Prints the completion candidates for a partial command line. `host` is the manager to query if the line
+/// has no `--host`.
 pub(crate) async fn candidates(command: Command, host: Option<String>, args: CompleteArgs) -> Exit {
     let words = args.words.iter().map(|word| word.to_string_lossy().into_owned());
     let words: Vec<String> = words.collect();

@@ -1,4 +1,5 @@
-//! `shoal secret` and `shoal config`: make, list, look at and remove what tasks see as files.
+//! `shoal secret` and `shoal config`: create, list, inspect and remove. Both commands share this
+//! implementation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -20,21 +21,21 @@ use crate::render::output::{Item, ListArgs, print_list, say};
 use crate::render::table::{natural, since};
 use crate::session::Session;
 
-/// Commands about secrets or configs.
+/// Subcommands of `shoal secret` and `shoal config`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make one from a file or standard input
+    /// Create a secret or config from a file or standard input
     #[command(
         after_help = "Examples:\n  printf %s hunter2 | shoal secret create password -\n  shoal config create --template-driver golang site site.conf.tmpl"
     )]
     Create(CreateArgs),
-    /// List them
+    /// List secrets or configs
     #[command(visible_alias = "list", after_help = "Filters: id, name, label")]
     Ls(ListArgs),
-    /// Show all of one or more
+    /// Display detailed information on one or more secrets or configs
     #[command(after_help = "Examples:\n  shoal secret inspect password\n  shoal config inspect site")]
     Inspect(InspectArgs),
-    /// Remove those that nobody uses
+    /// Remove one or more unused secrets or configs
     #[command(
         visible_alias = "remove",
         after_help = "Examples:\n  shoal secret rm password\n  shoal config rm site"
@@ -45,29 +46,28 @@ pub enum Command {
 /// Arguments of `secret create` and `config create`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// Set a label KEY=VALUE
+    /// Set a label
     #[arg(short, long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
-    /// The content is a template that each task's node fills in; golang is the one language there is
+    /// Render the content as a template on each task's node; the only driver is golang
     #[arg(long, value_name = "DRIVER")]
     template_driver: Option<String>,
-    /// Name
+    /// Name of the secret or config
     name: String,
-    /// File with the content; - reads standard input
+    /// File with the content, or - for standard input
     #[arg(value_hint = ValueHint::FilePath)]
     file: String,
 }
 
 impl CreateArgs {
-    /// Labels as given.
     fn labels(&self) -> anyhow::Result<BTreeMap<String, String>> {
         self.labels.iter().map(|l| flags::pair(l)).collect()
     }
 
-    /// The content, refused when it is empty or larger than `bytes_max`.
+    /// Reads the content. Fails if it is empty or larger than `bytes_max`.
     fn read(&self, bytes_max: usize) -> anyhow::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        // One byte more than allowed tells a large file from one that just fits, without reading all of it.
+        // Reading one byte past the limit detects an oversized file without reading all of it.
         let limit = bytes_max as u64 + 1;
         if self.file == "-" {
             std::io::stdin()
@@ -172,14 +172,14 @@ fn item(row: &ContentRow) -> Item {
     }
 }
 
-/// Services whose tasks see it, each once.
+/// Returns the distinct services that currently use the secret or config.
 fn services(row: &ContentRow) -> impl Iterator<Item = &str> {
     let now = row.users.iter().filter(|user| user.holds == Holds::Now);
     let names: BTreeSet<&str> = now.map(|user| user.service.as_str()).collect();
     names.into_iter()
 }
 
-/// The same for eyes, with the version where it is not the newest.
+/// Formats the USED BY column. Adds the version for services that are not on the latest one.
 fn used_by(row: &ContentRow) -> String {
     let newest = row.versions.last().map(|version| version.number);
     let now = row.users.iter().filter(|user| user.holds == Holds::Now);
@@ -190,7 +190,7 @@ fn used_by(row: &ContentRow) -> String {
     now.map(name).collect::<Vec<_>>().join(", ")
 }
 
-/// Numbers that rise: `1-3, 7`.
+/// Formats ascending numbers as ranges, such as `1-3, 7`.
 fn ranges(numbers: impl Iterator<Item = u64>) -> String {
     let mut runs: Vec<(u64, u64)> = Vec::new();
     for number in numbers {

@@ -1,4 +1,5 @@
-//! `shoal context`: clusters this workstation knows.
+//! `shoal context`: manages the stored certificates and manager addresses with which this workstation reaches
+//! clusters.
 
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
@@ -10,10 +11,10 @@ use crate::context::Contexts;
 use crate::exit::{Ends, Exit};
 use crate::render::output::{Item, PrintArgs, print_list, say};
 
-/// Commands about contexts.
+/// Subcommands of `shoal context`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make a cluster known here: get a certificate for a token and keep all managers' addresses
+    /// Create a context: exchange a token for a certificate and store the managers' addresses
     #[command(
         after_help = "Example:\n  shoal context create prod --manager 10.0.0.11:4600 --token SHOAL-1-…"
     )]
@@ -21,18 +22,18 @@ pub enum Command {
     /// List contexts
     #[command(visible_alias = "list")]
     Ls(PrintArgs),
-    /// Use a context from now on
+    /// Set the current context
     #[command(after_help = "Example:\n  shoal context use prod")]
     Use {
-        /// Its name
+        /// Context name
         name: String,
     },
     /// Print the name of the current context
     Show,
-    /// Forget contexts with their keys
+    /// Remove one or more contexts and their keys
     #[command(visible_alias = "remove", after_help = "Example:\n  shoal context rm prod")]
     Rm {
-        /// Their names
+        /// Context names
         #[arg(required = true)]
         names: Vec<String>,
     },
@@ -43,10 +44,10 @@ pub enum Command {
 pub struct CreateArgs {
     /// Name of the new context
     name: String,
-    /// A manager, HOST[:PORT]
+    /// Address of a manager, as HOST[:PORT]
     #[arg(long, value_name = "ADDR")]
     manager: String,
-    /// Operator token; - reads it from standard input
+    /// Operator join token, or - to read it from standard input
     #[arg(long, env = "SHOAL_TOKEN", hide_env_values = true)]
     token: String,
 }
@@ -100,7 +101,7 @@ async fn create(contexts: &Contexts, args: CreateArgs) -> anyhow::Result<()> {
         .await
         .map_err(|error| match error {
             JoinError::Dial(DialError::Unreachable { .. }) => Ends::with(Exit::NoManager, error.to_string()),
-            // Its own words alone: the causes behind it say the same once more.
+            // Drop the source chain, which only repeats the message.
             other => Ends::with(Exit::Refused, other.to_string()),
         })?;
     warn(&joined.warnings);
@@ -116,7 +117,7 @@ async fn create(contexts: &Contexts, args: CreateArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The name to show for this operator: the user's at this workstation.
+/// Returns the local user name, which becomes the operator's display name.
 fn user() -> String {
     let named = ["USER", "LOGNAME", "USERNAME"]
         .iter()

@@ -1,4 +1,6 @@
-//! `shoal events`: what happens in the cluster, and what happened, in lines that a tired operator can read.
+//! `shoal events`: prints past and live cluster events, one line each.
+//!
+//! If the connection is lost, the command resumes after the last Raft index that it printed in full.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,54 +23,54 @@ use crate::session::Session;
 use crate::story::{self, Told};
 use shoal_proto::nearest::hint;
 
-/// Shown below the options.
+/// Help text shown after the options.
 pub const HELP: &str = "Filters: type (node, service, task, stack, secret, config, network, volume, cluster), name, service, node,\n\
                         event (failed, down, running, updated, scaled, …)\n\nExamples:\n  shoal events --since 2h --until 0s   # what \
                         happened tonight\n  shoal events -f event=failed -f event=down\n  shoal events --after 4711 --format json  \
                         # go on behind the last line";
 
-/// What filters look at.
+/// The valid filter keys.
 const KEYS: [&str; 5] = ["type", "name", "service", "node", "event"];
-/// Before a manager is asked again that went away.
+/// Delay before reopening a watch that ended.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Arguments of `events`.
 #[derive(Debug, Args)]
 pub struct EventsArgs {
-    /// Begin then, as far as it is kept: so long ago (2h), or a time (2026-12-01T03:00)
+    /// Show retained events since a relative time (2h) or a timestamp (2026-12-01T03:00)
     #[arg(long, value_name = "TIME", value_parser = moment_ns)]
     since: Option<Moment>,
-    /// End then, told like --since; 0s ends with what has happened by now
+    /// Stop at this time, in the same format as --since; 0s prints past events and exits
     #[arg(long, value_name = "TIME", value_parser = moment_ns)]
     until: Option<Moment>,
-    /// Go on after this index, which each line of --format json has; says so when events were missed
+    /// Resume after this index, taken from a line of --format json; warns if events were missed
     #[arg(long, value_name = "INDEX", conflicts_with = "since")]
     after: Option<u64>,
-    /// Show only what matches KEY=VALUE; several values of one key are alternatives
+    /// Filter events; different keys must all match, repeated keys match any of their values
     #[arg(short = 'f', long = "filter", value_name = "KEY=VALUE")]
     filters: Vec<String>,
-    /// table: lines for eyes; json: one object a line; or a template such as '{{.Name}} {{.Event}}'
+    /// Output format: table, json (one object per line), or a template such as '{{.Name}} {{.Event}}'
     #[arg(long, value_name = "FORMAT", default_value = "table", hide_possible_values = true, value_parser = ReadsListFormat)]
     format: ListFormat,
 }
 
-/// Which events are shown, and how.
+/// Filters, formats and prints events.
 struct Reader {
     since: Option<Timestamp>,
     until: Option<Timestamp>,
     filters: BTreeMap<String, Vec<String>>,
     format: ListFormat,
-    /// Names of nodes by id, for reasons and for tasks of those that are gone.
+    /// Node names by ID. Used to replace IDs in messages and to name the removed node of a task.
     nodes: BTreeMap<String, String>,
-    /// Names of services by id, as they were heard: a task of one that is gone comes without.
+    /// Service names by ID, learned from events. The manager omits the name for a task of a removed service.
     services: BTreeMap<String, String>,
-    /// The time of the last event. It stands in for a time that the manager does not report.
+    /// The time of the last event, used for events without a timestamp.
     last_at: Timestamp,
-    /// The cluster's index when this began.
+    /// The cluster's Raft index when the command started.
     newest: u64,
 }
 
-/// Whether there is more to read.
+/// Whether to keep reading events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     More,
@@ -99,7 +101,7 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<E
     };
     tokio::select! {
         ended = follow(&mut cluster, from, &mut reader) => ended,
-        // The usual end: nothing is wrong, and nothing goes on.
+        // Ctrl-C is the normal way to stop and leaves no operation running, so no message is printed.
         _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
     }
 }
@@ -107,7 +109,8 @@ pub(crate) async fn run(session: &Session, args: EventsArgs) -> anyhow::Result<E
 async fn follow(cluster: &mut Cluster, mut from: Begin, reader: &mut Reader) -> anyhow::Result<Exit> {
     loop {
         let mut events = cluster.events(from).await?;
-        // What is not whole when the manager goes away is read again from another one.
+        // If the connection is lost, an incomplete transaction is dropped and read again from the next
+        // manager.
         let mut open = AtOnce::default();
         while let Some((index, at, news)) = events.next().await? {
             if let Some(whole) = open.whole_before(index, &news) {
@@ -140,7 +143,7 @@ async fn follow(cluster: &mut Cluster, mut from: Begin, reader: &mut Reader) -> 
                 News::Discarded(_) => {}
                 News::Missed => {
                     reader.missed(index);
-                    // All that is kept is newer than what was asked for.
+                    // The requested index is no longer retained, so every retained event is new.
                     from = Begin::Oldest;
                     break;
                 }
@@ -156,17 +159,18 @@ async fn follow(cluster: &mut Cluster, mut from: Begin, reader: &mut Reader) -> 
     }
 }
 
-/// All that a transaction changed has one index. Whoever goes on after an index must have been told all of it.
+/// The changes of one transaction, which share a Raft index. They are buffered until the transaction is
+/// complete, because resuming after its index would skip the rest.
 #[derive(Debug, Default)]
 struct AtOnce {
     index: u64,
     at: Option<Timestamp>,
-    /// Each thing as it was, and as it is.
+    /// The old and new state of each object.
     changes: Vec<(Option<Thing>, Option<Thing>)>,
 }
 
 impl AtOnce {
-    /// What is known to be whole as this comes next, if anything is.
+    /// Takes the buffered transaction if the next item, `news` at `index`, does not belong to it.
     fn whole_before(&mut self, index: u64, news: &News) -> Option<Self> {
         let goes_on = index == self.index && matches!(news, News::Changed { .. });
         (!goes_on && !self.changes.is_empty()).then(|| std::mem::take(self))
@@ -186,7 +190,8 @@ impl Reader {
         }
     }
 
-    /// The manager knows names of what is there alone.
+    /// Fills in a task's service and node name from the caches. The manager omits the names of removed
+    /// objects.
     fn name(&self, thing: Option<&mut Thing>) {
         let Some(Thing::Task(row)) = thing else {
             return;
@@ -257,7 +262,7 @@ impl Reader {
         }
     }
 
-    /// All that happened up to this index was told.
+    /// Decides whether to stop, given that all events up to `index` have been printed.
     fn caught_up(&self, index: u64) -> Next {
         let is_over = self.until.is_some_and(|until| clock::now() >= until);
         match is_over && index >= self.newest {
@@ -275,7 +280,7 @@ impl Reader {
                 "node" => &told.node,
                 _ => &told.event,
             };
-            // As in lists: the beginning of a name is enough.
+            // Match by prefix, as the list commands do.
             values.iter().any(|wanted| value.starts_with(wanted.as_str()))
         })
     }
@@ -297,7 +302,7 @@ fn read_filters(filters: &[String]) -> anyhow::Result<BTreeMap<String, Vec<Strin
     Ok(read)
 }
 
-/// What an operator looks for first.
+/// Returns whether an event indicates a problem and is highlighted.
 fn is_bad(event: &str) -> bool {
     [
         "failed",

@@ -1,4 +1,4 @@
-//! `shoal exec`: a command in a task's container, on whichever node that is, with the operator's own terminal or pipes.
+//! `shoal exec`: runs a command in a task's container on any node, attached to the local terminal or pipes.
 
 use std::io::IsTerminal as _;
 
@@ -17,40 +17,40 @@ use crate::render::output;
 use crate::session::Session;
 use crate::terminal::{self, Changes, Raw};
 
-/// Below the options.
+/// Help text shown after the options.
 pub const HELP: &str = "Examples:\n  shoal exec web nginx -t               # beside the first task of a service that runs\n  shoal exec -it web.2 sh               # a shell beside its second task\n  shoal exec -i db psql -U app < fix.sql\n  shoal exec db pg_dump app > app.sql\n\nThe exit code is the command's own; 125 where it could not be run, 126 and 127 as Docker's. The command ends with its\nconnection, unless it was detached.";
 
 /// Arguments of `exec`.
 #[derive(Debug, Args)]
 pub struct ExecArgs {
-    /// Pass standard input on to the command
+    /// Forward standard input to the command
     #[arg(short, long, conflicts_with = "detach")]
     interactive: bool,
-    /// Give the command a terminal
+    /// Allocate a pseudo-TTY
     #[arg(short, long)]
     tty: bool,
-    /// Start the command and leave it to itself
+    /// Run the command in the background
     #[arg(short, long)]
     detach: bool,
-    /// User or uid, with a group or gid after a colon; by default the container's own
+    /// User name or UID, optionally followed by :GROUP or :GID; defaults to the container's user
     #[arg(short, long, value_name = "USER", default_value = "")]
     user: String,
-    /// Folder in the container; by default the container's own
+    /// Working directory inside the container; defaults to the container's
     #[arg(short, long, value_name = "DIR", default_value = "")]
     workdir: String,
-    /// Set an environment variable; a name alone takes the caller's value
+    /// Set an environment variable; KEY alone copies the local value
     #[arg(short, long, value_name = "KEY=VALUE")]
     env: Vec<String>,
     /// Read environment variables from a file
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     env_file: Vec<String>,
-    /// Give the command all rights on the node
+    /// Give the command full privileges on the node
     #[arg(long)]
     privileged: bool,
-    /// A task such as web.2, or a service: then its first task that runs
+    /// A task such as web.2, or a service to use its first running task
     #[arg(value_name = "TASK|SERVICE")]
     task: String,
-    /// The command with its arguments
+    /// Command and arguments
     #[arg(
         value_name = "COMMAND",
         required = true,
@@ -75,7 +75,7 @@ pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
             (Tie::Nothing, _) => heard.next().await.transpose().map(|_| Exit::Done),
             (Tie::Output, _) => {
                 let ended = print_all(heard).await;
-                // Until here, its end would have been taken for the end of the command's input.
+                // Keep the sender alive until here, because dropping it signals the end of input.
                 drop(said);
                 ended
             }
@@ -83,7 +83,7 @@ pub(crate) async fn run(session: &Session, args: ExecArgs) -> anyhow::Result<Exi
     };
     tokio::select! {
         ended = ran => ended.map_err(exit::not_run),
-        // The command ends with the call.
+        // Dropping the call terminates the remote command.
         _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
     }
 }
@@ -115,7 +115,7 @@ fn command(args: &ExecArgs) -> anyhow::Result<CommandSpec> {
     })
 }
 
-/// Every key goes to the command, also those that end programs.
+/// Attaches the local terminal in raw mode, so that every key, including Ctrl-C, goes to the command.
 async fn in_terminal(
     said: mpsc::Sender<Said>,
     heard: impl Stream<Item = anyhow::Result<Heard>> + Unpin,
@@ -125,7 +125,7 @@ async fn in_terminal(
     tokio::spawn(pass_on(said.clone()));
     let resize = async {
         while changes.next().await.is_some() {
-            // A command that has ended needs no size.
+            // Sending fails only if the command has ended.
             said.send(Said::Resize(terminal::size())).await.ok();
         }
     };
@@ -135,7 +135,7 @@ async fn in_terminal(
     }
 }
 
-/// Passes standard input on until it ends, or nobody takes it.
+/// Forwards standard input until EOF or until the call ends.
 async fn pass_on(said: mpsc::Sender<Said>) {
     let mut from = tokio::io::stdin();
     let mut bytes = vec![0; PIECE_BYTES_MAX];
@@ -150,7 +150,7 @@ async fn print_all(heard: impl Stream<Item = anyhow::Result<Heard>> + Unpin) -> 
     listen(heard, tokio::io::stdout(), tokio::io::stderr()).await
 }
 
-/// Writes what the command says until it has ended, or nobody reads it any more.
+/// Writes the command's output to `out` and `err` until the command exits or the reader closes the pipe.
 async fn listen(
     mut heard: impl Stream<Item = anyhow::Result<Heard>> + Unpin,
     mut out: impl AsyncWrite + Unpin,
@@ -188,7 +188,7 @@ mod tests {
     use crate::client::exec::Heard;
     use crate::exit::Exit;
 
-    /// Takes nothing, for this reason.
+    /// A writer that fails every write with this error.
     struct Refuses(ErrorKind);
 
     impl AsyncWrite for Refuses {

@@ -1,4 +1,5 @@
-//! What a deploy checks about images: the digest behind a tag, that the image exists, and the volumes that it declares.
+//! Image checks before a deploy: resolves tags to digests, verifies that images exist, and checks the volumes
+//! they declare.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,32 +15,32 @@ use crate::client::{Cluster, Credential};
 use crate::compose::Converted;
 use crate::exit::{self, Ends, Exit};
 
-/// How long the nodes may take to list the volumes of a deploy's images. A node that has just died never responds.
+/// Timeout for listing the volumes that a deploy's images declare. A node that has just died never responds.
 const VOLUMES_WITHIN: Duration = Duration::from_millis(1_500);
-/// How registries say that a tag does not exist.
+/// Substrings of registry errors that mean that the image or tag does not exist.
 const MISSING: [&str; 3] = ["manifest unknown", "name unknown", ": not found"];
 
-/// When a tag is turned into a digest.
+/// When an image tag is resolved to a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Resolve {
-    /// At every deployment.
+    /// On every deploy
     Always,
-    /// When the image in the file is another one than the service runs.
+    /// When the image in the file differs from the running one
     Changed,
-    /// Not at all.
+    /// Do not query the registry
     #[value(alias = "missing")]
     Never,
 }
 
-/// A digest, and the platforms that the image was built for.
+/// An image's digest, if known, and the platforms it was built for.
 pub(super) type Resolved = (Option<String>, Vec<Platform>);
 
-/// Resolves tags, each once.
+/// Resolves image tags to digests, with one registry lookup per image.
 pub(super) struct Resolver<'a> {
     cluster: &'a mut Cluster,
-    /// By registry.
+    /// Credentials by registry host.
     credentials: &'a BTreeMap<String, Credential>,
-    /// By image: the registry's response, and why it has no digest.
+    /// Lookup results by image, each with an error message that is empty on success.
     known: BTreeMap<String, (Resolved, String)>,
 }
 
@@ -52,7 +53,8 @@ impl<'a> Resolver<'a> {
         }
     }
 
-    /// Pins the services of a file. `running` holds the current specs by name, and `flag` is `--resolve-image`.
+    /// Pins each service's image to a digest, as the resolve and pull policies require. `running` holds the
+    /// current specs by name, and `flag` is `--resolve-image`.
     pub(super) async fn pin_all(
         &mut self,
         services: impl Iterator<Item = &mut ServiceSpec>,
@@ -82,7 +84,7 @@ impl<'a> Resolver<'a> {
         Ok(())
     }
 
-    /// Pins a service to the digest that its tag has now. If the registry does not tell, the digest of `current` stays.
+    /// Pins a service to its tag's current digest. If the lookup fails, keeps the digest of `current`.
     pub(super) async fn pin(
         &mut self,
         service: &mut ServiceSpec,
@@ -111,7 +113,7 @@ impl<'a> Resolver<'a> {
         Ok(())
     }
 
-    /// Keeps the digest of `current`. With `compare`, warns if the tag has moved.
+    /// Keeps the digest of `current`. With `compare`, warns if the tag now points to another digest.
     async fn keep(
         &mut self,
         service: &mut ServiceSpec,
@@ -163,11 +165,12 @@ impl<'a> Resolver<'a> {
         self.credentials.get(registry_of(image)).cloned()
     }
 
-    /// Refuses an image that its registry lacks, unless a node that may run the service has it.
+    /// Rejects an image that is missing from its registry, unless a node that meets the service's constraints
+    /// may have it.
     async fn require_on_a_node(&mut self, service: &ServiceSpec, failure: &str) -> anyhow::Result<()> {
         let image = &service.template.container.image;
         let found = match self.cluster.inspect_image(image, false, None).await {
-            // The managers are too old to tell.
+            // The managers are too old for this RPC, so skip the check.
             Err(error) if exit::of(&error) == Exit::Refused => return Ok(()),
             found => found?,
         };
@@ -190,7 +193,8 @@ impl<'a> Resolver<'a> {
         ))
     }
 
-    /// Refuses to ship a directory that is mounted writable where the image declares a volume: it holds data.
+    /// Rejects uploading a local directory that is mounted writable at a `VOLUME` path of the image, because
+    /// such a directory holds data.
     pub(super) async fn refuse_data_directories(&mut self, stack: &Converted) -> anyhow::Result<()> {
         for directory in &stack.writable_directories {
             let Some(service) = stack
@@ -231,7 +235,8 @@ pub(super) fn set(service: &mut ServiceSpec, (digest, platforms): Resolved) {
     }
 }
 
-/// What the image of a template was resolved to. Platforms that its file asked for say nothing about the image.
+/// Returns the digest and platforms that a template's image was resolved to. Platforms set in the Compose
+/// file are omitted, because they do not describe the image.
 pub(super) fn resolved_for(template: &TaskTemplate) -> Resolved {
     let placement = &template.placement;
     let platforms = if placement.platforms_asked {
@@ -242,7 +247,8 @@ pub(super) fn resolved_for(template: &TaskTemplate) -> Resolved {
     (template.container.image_digest.clone(), platforms)
 }
 
-/// Warns of each `VOLUME` of an image that its service mounts nothing on. Only images that a node has are inspected.
+/// Warns about each `VOLUME` of an image on which its service mounts no volume. Only inspects images that a
+/// node already has.
 pub(super) async fn warn_of_anonymous_volumes(
     cluster: &mut Cluster,
     services: impl Iterator<Item = &ServiceSpec>,

@@ -1,4 +1,4 @@
-//! Which lines of a log are shown: from when, until when, and what they say. Pure.
+//! Filters log lines by time range and pattern, and parses the values of `--since` and `--until`.
 
 use std::time::Duration;
 
@@ -13,31 +13,32 @@ use crate::values;
 
 const NS_PER_MS: u64 = 1_000_000;
 
-/// Which lines.
+/// Flags that filter log lines.
 #[derive(Debug, Args)]
 pub(super) struct LogChoice {
-    /// Only lines from then on: so long ago (10m), or a time (2026-12-01T10:30:00Z; without a zone it is this host's)
+    /// Show logs since a relative time (10m) or a timestamp (2026-12-01T10:30:00Z; local time if it has no
+    /// zone)
     #[arg(long, value_name = "TIME", value_parser = moment_ns)]
     pub(super) since: Option<Moment>,
-    /// Only lines until then, told like --since
+    /// Show logs until this time, in the same format as --since
     #[arg(long, value_name = "TIME", value_parser = moment_ns)]
     pub(super) until: Option<Moment>,
-    /// Only lines in which this regular expression is found; one of them, when given several times
+    /// Only show lines that match this regular expression; if repeated, any of them
     #[arg(long, value_name = "PATTERN", value_parser = Regex::new)]
     pub(super) grep: Vec<Regex>,
 }
 
-/// A point in time as it was told.
+/// A relative or absolute time from the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Moment {
-    /// So long before now.
+    /// This long before now.
     Ago(Duration),
-    /// Nanoseconds since 1970.
+    /// Nanoseconds since the Unix epoch.
     At(u64),
 }
 
 impl Moment {
-    /// Nanoseconds since 1970.
+    /// Returns the time in nanoseconds since the Unix epoch.
     pub(super) fn ns(self, now_ms: u64) -> u64 {
         match self {
             Self::Ago(long) => {
@@ -49,7 +50,8 @@ impl Moment {
     }
 }
 
-/// Reads a duration, a time with or without a zone, a day, or seconds since 1970, as Docker does.
+/// Parses the formats that Docker accepts: a duration, a timestamp with or without a zone, a date, or Unix
+/// seconds.
 pub(super) fn moment_ns(text: &str) -> Result<Moment, String> {
     if let Ok(ago_ms) = values::duration_ms(text) {
         return Ok(Moment::Ago(Duration::from_millis(ago_ms)));
@@ -71,7 +73,7 @@ pub(super) fn moment_ns(text: &str) -> Result<Moment, String> {
 }
 
 impl LogChoice {
-    /// Whether a line is wanted; `until_ns` is the end that was told, if one was.
+    /// Returns whether a line matches the patterns and is not later than `until_ns`.
     pub(super) fn takes(&self, line: &LogLine, until_ns: Option<u64>) -> bool {
         let in_time = until_ns.is_none_or(|until| line.time_ns <= until);
         let says = || self.grep.iter().any(|pattern| pattern.is_match(&line.line));

@@ -1,4 +1,11 @@
-//! One noun a file: arguments in, calls out, the answer printed.
+//! The subcommands of `shoal`, one module per command or command group.
+//!
+//! Each module defines its arguments with clap, calls the managers through the `client` module, prints the
+//! result and returns an exit code. The doc comments on the clap types are the `--help` text. Results go to
+//! standard output, and warnings and errors to standard error.
+//!
+//! This file holds the arguments and helpers shared by commands that take several object names. Such commands
+//! continue after a failure and report all failed names at the end.
 
 pub mod attach;
 pub mod cluster;
@@ -62,28 +69,28 @@ use crate::render::output::say;
 use crate::render::{escape, inspect, pretty};
 use crate::session::Session;
 
-/// Which things a command is about.
+/// The objects that a command operates on.
 #[derive(Debug, Args)]
 pub struct NamesArgs {
-    /// Names, ids or unique prefixes
+    /// Names, IDs or unique prefixes
     #[arg(required = true)]
     names: Vec<String>,
 }
 
-/// Which things are inspected, and how they are shown.
+/// Arguments of the `inspect` commands.
 #[derive(Debug, Args)]
 pub struct InspectArgs {
     #[command(flatten)]
     shown: ShownArgs,
-    /// Names, ids or unique prefixes
+    /// Names, IDs or unique prefixes
     #[arg(required = true)]
     names: Vec<String>,
 }
 
-/// How things that are inspected are shown.
+/// Output flags of the `inspect` commands.
 #[derive(Debug, Clone, Args)]
 pub struct ShownArgs {
-    /// json: one object a line; or a template such as '{{.ID}}', a line for each
+    /// Output format, one line per object: json, or a template such as '{{.ID}}'
     #[arg(short, long, value_name = "FORMAT", value_parser = one_format)]
     format: Option<OneFormat>,
     /// Print indented text without empty fields, instead of JSON
@@ -92,7 +99,7 @@ pub struct ShownArgs {
 }
 
 impl ShownArgs {
-    /// The text for these.
+    /// Renders the objects in the selected format.
     fn text(&self, found: Vec<Value>) -> anyhow::Result<String> {
         match &self.format {
             None if self.pretty => Ok(found.iter().map(pretty::text).collect::<Vec<_>>().join("\n")),
@@ -102,14 +109,15 @@ impl ShownArgs {
     }
 }
 
-/// Prints what the cluster wants the operator to know.
+/// Prints warnings to standard error.
 pub(crate) fn warn(warnings: &[String]) {
     for warning in warnings {
         anstream::eprintln!("warning: {}", escape::line(warning));
     }
 }
 
-/// Does one thing for each name, all of them even if some fail; failures are told at the end.
+/// Runs `one` for each name and continues after failures. Returns an error that lists the failed names and
+/// has the first failure's exit code.
 pub(crate) async fn for_each<F>(names: &[String], mut one: F) -> anyhow::Result<Exit>
 where
     F: AsyncFnMut(&str) -> anyhow::Result<()>,
@@ -132,7 +140,7 @@ where
     Err(Ends::with(*exit, message))
 }
 
-/// Prints each named thing as `one` shows it, all that are found even if some are not.
+/// Fetches each named object with `one` and prints the results, even if some lookups fail.
 pub(crate) async fn inspect_each<F>(
     session: &Session,
     names: &[String],
@@ -153,7 +161,7 @@ where
     result
 }
 
-/// Carries a write out for each name and prints the name once it is done.
+/// Runs the write `one` for each name, and prints each name that succeeded.
 pub(crate) async fn write_each<F>(session: &Session, names: &[String], one: F) -> anyhow::Result<Exit>
 where
     F: AsyncFn(&mut Cluster, &str) -> anyhow::Result<Created>,

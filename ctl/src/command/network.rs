@@ -1,4 +1,4 @@
-//! `shoal network`: make, list, look at and remove networks.
+//! `shoal network`: create, list, inspect, diagnose and remove networks.
 
 use std::collections::BTreeMap;
 
@@ -16,25 +16,25 @@ use crate::render::output::{Item, ListArgs, print_list, say};
 use crate::render::table::natural;
 use crate::session::Session;
 
-/// Commands about networks.
+/// Subcommands of `shoal network`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make a network
+    /// Create a network
     #[command(after_help = "Example:\n  shoal network create --attachable back")]
     Create(CreateArgs),
     /// List networks
     #[command(visible_alias = "list", after_help = "Filters: id, name, label, driver")]
     Ls(ListArgs),
-    /// Show all of one or more networks
+    /// Display detailed information on one or more networks
     #[command(after_help = "Example:\n  shoal network inspect shop_default")]
     Inspect(InspectArgs),
-    /// Show how all nodes reach each other, and what is wrong
+    /// Check connectivity between all nodes and report problems
     #[command(
         after_help = "Every agent asks all others the whole time, on the way that tasks use. A cell shows the median time to \
                       the answer, and the packets lost of a hundred where any were.\n\nExits with 1 when something is wrong."
     )]
     Doctor(DoctorArgs),
-    /// Remove networks that nobody uses
+    /// Remove one or more unused networks
     #[command(visible_alias = "remove", after_help = "Example:\n  shoal network rm back")]
     Rm(NamesArgs),
 }
@@ -42,31 +42,32 @@ pub enum Command {
 /// Arguments of `network create`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// overlay or bridge: both are networks of the cluster
+    /// Network driver, overlay or bridge; both span the cluster
     #[arg(short, long, default_value = "overlay")]
     driver: String,
-    /// Option of the driver KEY=VALUE
+    /// Set a driver option
     #[arg(short, long = "opt", value_name = "KEY=VALUE")]
     options: Vec<String>,
-    /// Set a label KEY=VALUE
+    /// Set a label
     #[arg(long = "label", value_name = "KEY=VALUE")]
     labels: Vec<String>,
-    /// No way out of the network
+    /// Restrict external access from the network
     #[arg(long)]
     internal: bool,
-    /// Containers started by hand may join; from Engine 28 on they need --dns with its gateway to find names
+    /// Allow standalone containers to attach; on Engine 28 and later they need --dns with the gateway to
+    /// resolve names
     #[arg(long)]
     attachable: bool,
-    /// IPv6 addresses beside the IPv4 ones, from the cluster's own fd…/96
+    /// Assign IPv6 addresses in addition to IPv4, from the cluster's fd…/96 prefix
     #[arg(long)]
     ipv6: bool,
-    /// Subnet such as 10.1.0.0/24
+    /// Subnet in CIDR format, such as 10.1.0.0/24
     #[arg(long, default_value = "", hide_default_value = true)]
     subnet: String,
-    /// Address of the gateway
+    /// Gateway address
     #[arg(long, default_value = "", hide_default_value = true)]
     gateway: String,
-    /// Name
+    /// Network name
     name: String,
 }
 

@@ -1,4 +1,4 @@
-//! `shoal network doctor`: the matrix of nodes, and what is wrong between them.
+//! `shoal network doctor`: prints a node-to-node connectivity matrix and the problems found.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub(super) async fn run(session: &Session, args: DoctorArgs) -> anyhow::Result<E
     })
 }
 
-/// The matrix, the nodes, the findings.
+/// Renders the report: the connectivity matrix, the node table and the findings.
 fn text(found: &Diagnosis) -> String {
     let names: Vec<&str> = found.nodes.iter().map(|node| node.name.as_str()).collect();
     let head: Vec<&str> = ["FROM \\ TO"].into_iter().chain(names.iter().copied()).collect();
@@ -63,7 +63,7 @@ fn text(found: &Diagnosis) -> String {
     format!("{}\n{}{more}\n{findings}", matrix.render(), nodes.render())
 }
 
-/// What is worth knowing of a node and wrong with nothing, a line each.
+/// Returns informational lines for a node: its firewall rules, missing features and recent repairs.
 fn more(node: &NodeSeen) -> Vec<String> {
     let name = &node.name;
     let kept = node.kept.iter().map(|rule| format!("{name} keeps: {rule}\n"));
@@ -83,7 +83,8 @@ fn more(node: &NodeSeen) -> Vec<String> {
     kept.chain(lacks).chain(mended).collect()
 }
 
-/// How far a node is. Most of what is decided is not for it, so that numbers tell something of a late one only.
+/// Formats the APPLIED column. Indexes are shown only for a lagging node: most log entries do not concern a
+/// given node, so its index is normally below the cluster's.
 fn applied(node: &NodeSeen, newest: u64) -> String {
     if !node.silent.is_empty() {
         "-".to_owned()
@@ -94,7 +95,7 @@ fn applied(node: &NodeSeen, newest: u64) -> String {
     }
 }
 
-/// How `from` reaches `to`.
+/// Formats the latency and packet loss from `from` to `to` over the overlay.
 fn cell(from: &NodeSeen, to: NodeId) -> String {
     if from.id == to {
         return "-".to_owned();

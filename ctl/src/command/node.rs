@@ -1,4 +1,4 @@
-//! `shoal node`: list, look at, change and remove nodes.
+//! `shoal node`: list, inspect, update, promote, demote and remove nodes.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::session::Session;
 use crate::values;
 use crate::wait::{self, Goal, WaitArgs};
 
-/// Commands about nodes.
+/// Subcommands of `shoal node`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// List nodes
@@ -26,35 +26,35 @@ pub enum Command {
         after_help = "Filters: id, name, role, availability, node.label, engine.label"
     )]
     Ls(ListArgs),
-    /// Show all of one or more nodes
+    /// Display detailed information on one or more nodes
     #[command(
         after_help = "Examples:\n  shoal node inspect h2\n  shoal node inspect -f '{{.Status.State}}' h2"
     )]
     Inspect {
-        /// Names, ids or unique prefixes; `self` is the node of the manager that answers
+        /// Node names, IDs or unique prefixes; `self` is the node of the connected manager
         #[arg(required = true)]
         nodes: Vec<String>,
         #[command(flatten)]
-        /// How to show them.
+        /// Output flags.
         shown: ShownArgs,
     },
-    /// Change what a node may do
+    /// Update a node
     ///
-    /// A drain is waited for: until no task is left on the node, with what each is at.
+    /// When draining, waits until no task is left on the node and shows the progress of each task.
     #[command(
         after_help = "Examples:\n  shoal node update --availability drain --dry-run h3   # where would its tasks go?\n  shoal node update --availability drain h3\n  shoal node update --label-add zone=a h3"
     )]
     Update(UpdateArgs),
-    /// List the tasks of nodes
+    /// List the tasks of one or more nodes
     #[command(after_help = format!("{}\n\nExample:\n  shoal node ps -f desired-state=running h2", task::FILTERS_HELP))]
     Ps(task::NodePsArgs),
-    /// Make nodes managers
+    /// Promote one or more nodes to manager
     #[command(after_help = "Example:\n  shoal node promote h2 h3")]
     Promote(Timed<NamesArgs>),
-    /// Make managers workers again
+    /// Demote one or more managers to worker
     #[command(after_help = "Example:\n  shoal node demote h3")]
     Demote(Timed<NamesArgs>),
-    /// Remove nodes: drain, wait until their tasks run elsewhere, demote, revoke
+    /// Remove one or more nodes: drain, wait for their tasks to move, demote and revoke
     #[command(after_help = node_rm::HELP)]
     Rm(node_rm::RmArgs),
 }
@@ -62,33 +62,34 @@ pub enum Command {
 /// Arguments of `node update`.
 #[derive(Debug, Args)]
 pub struct UpdateArgs {
-    /// active takes tasks, pause takes no new ones, drain moves them away and waits until they are
+    /// Availability: active accepts tasks, pause accepts no new tasks, drain moves all tasks away and waits
+    /// for that
     #[arg(long)]
     availability: Option<Availability>,
-    /// worker or manager
+    /// Role of the node
     #[arg(long)]
     role: Option<Role>,
-    /// Set a label KEY=VALUE
+    /// Add or update a label
     #[arg(long, value_name = "KEY=VALUE")]
     label_add: Vec<String>,
     /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Processors that tasks leave to whatever else runs on the host
+    /// CPUs to withhold from tasks, for other processes on the host
     #[arg(long, value_name = "CPUS")]
     reserve_cpu: Option<String>,
-    /// The same of memory, such as 512m
+    /// Memory to withhold from tasks, such as 512m
     #[arg(long, value_name = "BYTES")]
     reserve_memory: Option<String>,
-    /// With --availability drain: only say where each task would go, or why it cannot
+    /// With --availability drain, only show where each task would move, or why it cannot
     #[arg(long)]
     dry_run: bool,
-    /// Wait until a drain is done; that is the default
+    /// Wait for a drain to complete (default)
     #[arg(long = "wait", conflicts_with = "detach")]
     waits: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Name, id or unique prefix
+    /// Node name, ID or unique prefix
     node: String,
 }
 
@@ -105,7 +106,7 @@ enum Role {
     Manager,
 }
 
-/// How long a change of role that goes on under another leader is followed.
+/// How long to wait for a role change that continues under another leader.
 const ROLE_PATIENCE: Duration = Duration::from_secs(15);
 const ROLE_POLL: Duration = Duration::from_millis(200);
 
@@ -138,7 +139,7 @@ impl Command {
     }
 }
 
-/// Where everything on a node would go if it were drained. Nothing is changed.
+/// Simulates draining the node and prints where its tasks would move.
 async fn rehearse(session: &Session, args: &UpdateArgs) -> anyhow::Result<Exit> {
     let reserves = args.reserve_cpu.is_some() || args.reserve_memory.is_some();
     let labels = !args.label_add.is_empty() || !args.label_rm.is_empty();
@@ -200,7 +201,7 @@ async fn update(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
     wait::services(&mut cluster, vec![id], Goal::Drained, args.wait).await
 }
 
-/// Waits a little for what goes on under another leader.
+/// Polls until the node has `role`. Returns `false` on timeout.
 async fn has_role(cluster: &mut Cluster, node: &str, role: &str) -> anyhow::Result<bool> {
     let until = Instant::now() + ROLE_PATIENCE;
     loop {
@@ -237,7 +238,8 @@ fn became(role: &str) -> &'static str {
     }
 }
 
-/// A warning says that it goes on: another manager leads now, or something stands in the way.
+/// Waits for a role change if the response had warnings. A warning means that the change is incomplete,
+/// because leadership moved or the change is blocked.
 async fn follow_role(
     cluster: &mut Cluster,
     node: &str,

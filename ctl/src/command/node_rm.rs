@@ -1,4 +1,4 @@
-//! `shoal node rm`.
+//! `shoal node rm`: requests the removal of nodes and shows the progress of their drain.
 
 use std::time::Duration;
 
@@ -19,19 +19,19 @@ Examples:
   shoal node rm --force h3    # the host is dead and will not come back
   shoal node rm --cancel h3";
 
-/// The delay before progress is shown, and the interval between two checks whether the node is gone.
+/// Delay before progress is shown, and poll interval while waiting for the node to disappear.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `node rm`.
 #[derive(Debug, Args)]
 pub struct RmArgs {
-    /// Names, ids or unique prefixes
+    /// Node names, IDs or unique prefixes
     #[arg(required = true)]
     nodes: Vec<String>,
-    /// Remove at once, even a node that holds volumes. The node cannot return
+    /// Remove the node immediately, even if it holds volumes. The node cannot return
     #[arg(short, long)]
     force: bool,
-    /// Cancel a removal in progress, and make the node active again
+    /// Cancel a removal in progress and make the node active again
     #[arg(long, conflicts_with = "force")]
     cancel: bool,
     #[command(flatten)]
@@ -70,14 +70,15 @@ async fn cancel(cluster: &mut Cluster, node: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The request decides the outcome, because a manager that removes itself cannot be asked afterwards.
+/// Removes a node. The response to the request determines the result, because a manager that removes itself
+/// cannot be queried afterwards.
 async fn remove(cluster: &mut Cluster, node: &str, args: &RmArgs) -> anyhow::Result<()> {
     let id = cluster.node(node).await?.id.to_string();
     let mut observer = cluster.clone();
     let request = async {
         loop {
             match cluster.remove_node(&id, args.force, args.wait.detach).await {
-                // The manager's own limit. The observer applies --timeout.
+                // Retry after the manager's own timeout. The observer enforces `--timeout`.
                 Err(error) if exit::of(&error) == Exit::TimedOut => {}
                 Ok(done) if !args.force && !args.wait.detach => {
                     return confirm(cluster, &id, &done.warnings).await;
@@ -107,7 +108,7 @@ async fn observe(cluster: &mut Cluster, id: &str, args: &RmArgs) -> anyhow::Resu
     timed::within(Some(args.wait.timeout_ms()), std::future::pending()).await
 }
 
-/// Waits until the node is gone. A leader that is removed responds early, with a warning.
+/// Waits until the node is gone. A leader that is being removed responds early, with a warning.
 async fn confirm(cluster: &mut Cluster, id: &str, warnings: &[String]) -> anyhow::Result<()> {
     warn(warnings);
     while !warnings.is_empty()

@@ -1,4 +1,4 @@
-//! `shoal node ls`.
+//! `shoal node ls`: formats nodes as table rows and JSON.
 
 use serde_json::json;
 use shoal_proto::node::NodeState;
@@ -28,7 +28,7 @@ pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Ex
         "LAST SEEN",
     ];
     let mut items: Vec<Item> = rows.iter().map(item).collect();
-    // Most clusters have no such things, and need no empty column.
+    // Most clusters have no generic resources, so hide the column when it is empty.
     if rows.iter().any(|row| !lends(row).is_empty()) {
         head.push("LENDS");
     } else {
@@ -40,7 +40,7 @@ pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Ex
     Ok(Exit::Done)
 }
 
-/// Countable things that the node has for tasks: `gpu=2 licence=4`.
+/// Formats the generic resources that the node advertises, such as `gpu=2 licence=4`.
 fn lends(row: &NodeRow) -> String {
     let known = row.node.status.description.as_ref();
     let things = known.and_then(|known| known.generic.as_ref());
@@ -129,7 +129,7 @@ const fn manager_status(manager: &ManagerRow) -> &'static str {
     }
 }
 
-/// The columns CPU FREE and MEMORY FREE: unreserved and total.
+/// Formats the CPU FREE and MEMORY FREE columns as unreserved/total.
 fn capacity(row: &NodeRow) -> (String, String) {
     let total = row.node.status.description.as_ref().map(|known| &known.resources);
     let Some((free, total)) = row.unreserved.as_ref().zip(total) else {

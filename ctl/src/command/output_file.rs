@@ -1,4 +1,5 @@
-//! The destination of a backup. A file gets its name only when it is complete, so that no partial backup looks whole.
+//! The destination of a backup. A regular file is written under a temporary name and renamed when complete,
+//! so a partial backup is never mistaken for a complete one.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
@@ -10,7 +11,7 @@ use anyhow::Context as _;
 
 use crate::exit::{Ends, Exit};
 
-/// A file, a pipe or a device. Dropping it without [`OutputFile::commit`] leaves an existing file as it was.
+/// A file, pipe or device. Dropping it without [`OutputFile::commit`] leaves an existing file unchanged.
 pub(super) struct OutputFile {
     file: File,
     /// The temporary and the final path of a regular file.
@@ -33,7 +34,7 @@ impl OutputFile {
             found => found.with_context(cannot_write)?.file_type(),
         };
         if kind.is_file() {
-            // A symbolic link stays, and its target is replaced.
+            // Replace the target of a symbolic link, not the link itself.
             return std::fs::canonicalize(path)
                 .and_then(|path| Self::temporary(&path))
                 .with_context(cannot_write);
@@ -70,7 +71,7 @@ impl OutputFile {
         self.rename.is_some()
     }
 
-    /// Syncs a regular file and gives it its name.
+    /// Syncs a regular file and renames it to its final path.
     pub(super) fn commit(self) -> io::Result<()> {
         let Some((temporary, path)) = &self.rename else {
             return Ok(());
@@ -93,7 +94,7 @@ impl Write for OutputFile {
 impl Drop for OutputFile {
     fn drop(&mut self) {
         if let Some((temporary, _)) = &self.rename {
-            // It no longer exists after a commit.
+            // After a commit, the temporary file no longer exists.
             std::fs::remove_file(temporary).ok();
         }
     }

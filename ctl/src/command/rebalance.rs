@@ -1,4 +1,4 @@
-//! `shoal rebalance`: tasks of nodes that are full go to those that came later.
+//! `shoal rebalance`: moves tasks from heavily loaded nodes to less loaded ones, such as newly joined nodes.
 
 use std::collections::BTreeSet;
 
@@ -14,13 +14,13 @@ use crate::render::output::{Format, say};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
-/// Below the options.
+/// Help text shown after the options.
 pub const HELP: &str = "Each task runs on until its successor does, at most 20 move at once, and `min_available` holds. These stay where they are: tasks that write to volumes or folders of their host, images that --ship sent, and services that are being updated.\n\nExamples:\n  shoal rebalance --dry-run\n  shoal rebalance";
 
 /// Arguments of `rebalance`.
 #[derive(Debug, Args)]
 pub struct RebalanceArgs {
-    /// Say which tasks would move where, and change nothing
+    /// Only show which tasks would move, and where
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -53,7 +53,8 @@ async fn rebalance(session: &Session, args: RebalanceArgs) -> anyhow::Result<Exi
     }
 }
 
-/// Whether all are where they were to go: one whose successor failed there, or found no room, stays where it was.
+/// Verifies that every task moved. A task stays on its old node if its replacement failed or could not be
+/// scheduled.
 async fn arrived(cluster: &mut Cluster, moves: &[Fate]) -> anyhow::Result<Exit> {
     let services: BTreeSet<&str> = moves.iter().map(|fate| fate.service.as_str()).collect();
     let filters: Vec<String> = services.iter().map(|id| format!("service={id}")).collect();

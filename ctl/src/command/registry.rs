@@ -1,4 +1,4 @@
-//! `shoal registry`: credentials that the cluster uses at every pull.
+//! `shoal registry`: manages the registry credentials that the cluster uses to pull images.
 
 use std::io::{BufRead as _, IsTerminal as _};
 
@@ -14,21 +14,21 @@ use crate::render::output::{Item, PrintArgs, print_list, say};
 use crate::render::table::since;
 use crate::session::Session;
 
-/// Commands about registries.
+/// Subcommands of `shoal registry`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Keep credentials for a registry in the cluster, sealed
+    /// Store credentials for a registry in the cluster, encrypted
     #[command(
         after_help = "Example:\n  shoal registry login --username ci --password-stdin registry.example:5000 < token"
     )]
     Login(LoginArgs),
-    /// Forget the credentials for a registry
+    /// Delete the stored credentials for a registry
     #[command(after_help = "Example:\n  shoal registry logout registry.example:5000")]
     Logout {
-        /// The registry
+        /// Registry host
         registry: String,
     },
-    /// List registries with credentials
+    /// List registries with stored credentials
     #[command(visible_alias = "list")]
     Ls(PrintArgs),
 }
@@ -36,13 +36,13 @@ pub enum Command {
 /// Arguments of `registry login`.
 #[derive(Debug, Args)]
 pub struct LoginArgs {
-    /// Who
+    /// Username
     #[arg(short, long)]
     username: String,
     /// Read the password or token from standard input
     #[arg(long)]
     password_stdin: bool,
-    /// The registry, such as registry.example:5000
+    /// Registry host, such as registry.example:5000
     #[arg(default_value = "docker.io")]
     registry: String,
 }

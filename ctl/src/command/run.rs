@@ -1,5 +1,7 @@
-//! `shoal run`: one task to its end, as if it ran here: its output while it runs, its exit code, and nothing left of it
-//! afterwards. It is a job of one completion, so the loss of its node does not end it.
+//! `shoal run`: runs a one-off task like a local command. Streams its output, returns its exit code and
+//! removes it afterwards.
+//!
+//! The task runs as a job with one completion, so it is rescheduled if its node is lost.
 
 use anyhow::Context as _;
 use clap::Args;
@@ -21,10 +23,10 @@ use crate::progress::note;
 use crate::render::output::{Heard, pass_on};
 use crate::session::Session;
 
-/// Below the options.
+/// Help text shown after the options.
 pub const HELP: &str = "Examples:\n  shoal run alpine:3.20 uname -a\n  shoal run --network shop_db -e PGHOST=db postgres:16 psql -c 'reindex database shop'\n  shoal run --service shop_web ./manage.py migrate\n\nThe exit code is the command's own; 125 where it could not be run. What it prints is read from its task's log, which is\nbounded: for a dump, or other large or binary output, use `shoal exec`.";
 
-/// The only mode there is here.
+/// The only mode that `run` accepts: a job with one completion.
 const ONE: Mode = Mode::ReplicatedJob {
     max_concurrent: 0,
     total_completions: 1,
@@ -33,23 +35,23 @@ const ONE: Mode = Mode::ReplicatedJob {
 /// Arguments of `run`.
 #[derive(Debug, Args)]
 pub struct RunArgs {
-    /// Run what this service is made of: its image, networks, secrets and the rest
+    /// Use this service's image, networks, secrets and other task settings
     #[arg(long, value_name = "SERVICE")]
     service: Option<String>,
     /// Name of the job
     #[arg(long)]
     name: Option<String>,
-    /// Leave the job there afterwards, for `service ps` and `service logs`
+    /// Keep the job after it exits, for `service ps` and `service logs`
     #[arg(long)]
     keep: bool,
-    /// Stop and remove the job after so long, with exit code 125
+    /// Stop and remove the job after this long, and exit with code 125
     #[arg(long, value_name = "DURATION", value_parser = crate::values::duration_ms)]
     timeout: Option<u64>,
     #[command(flatten)]
     flags: CreateFlags,
     #[command(flatten)]
     image: ImageArgs,
-    /// Image, and the command with its arguments; with --service the command alone
+    /// Image, command and arguments; with --service, only the command and arguments
     #[arg(value_name = "IMAGE [COMMAND]", trailing_var_arg = true, num_args = 0..)]
     words: Vec<String>,
 }
@@ -73,7 +75,7 @@ async fn one_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
         return Err(Ends::with(Exit::Usage, words));
     }
     let credential = prepare_image(&mut cluster, &mut spec, &args.image, None).await?;
-    // Listened for from here on: a job that is being made has to be taken away again.
+    // Install the signal handlers first, so that a job interrupted during creation is still removed.
     let mut interruption = Interruption::listen()?;
     let created = cluster.create_service(&spec, credential).await?;
     warn(&created.warnings);
@@ -97,13 +99,13 @@ async fn one_job(session: &Session, args: RunArgs) -> anyhow::Result<Exit> {
             );
             warn(&[format!("{left}: {error:#}")]);
         }
-        // Whoever removed it meanwhile did what was to be done.
+        // A rejected removal means that the job is already gone.
         _ => {}
     }
     ended
 }
 
-/// A job of its own image.
+/// Builds a job spec from an image and an optional command.
 fn fresh(words: Vec<String>) -> anyhow::Result<ServiceSpec> {
     let mut words = words.into_iter();
     let image = words
@@ -115,20 +117,21 @@ fn fresh(words: Vec<String>) -> anyhow::Result<ServiceSpec> {
     Ok(job(template, words.collect()))
 }
 
-/// A job that has what a service's tasks have.
+/// Builds a job spec from the task template of an existing service.
 async fn like(cluster: &mut Cluster, service: &str, command: Vec<String>) -> anyhow::Result<ServiceSpec> {
     let found = cluster.service(service).await?;
     let mut template = TaskTemplate::clone(&found.revision.template);
     name_networks(cluster, &mut template).await?;
     leave_out(&mut template);
     if !command.is_empty() {
-        // It tells of the service's own process.
+        // The health check tests the service's own process, which the command replaces.
         template.container.health = None;
     }
     Ok(job(template, command))
 }
 
-/// Takes out what only one can have, its names and its ports, and what is done around the service's own process.
+/// Removes the settings that a job must not share with its service: host ports, network aliases, the per-node
+/// replica limit and lifecycle hooks.
 fn leave_out(template: &mut TaskTemplate) {
     template.host_ports.clear();
     template.placement.max_replicas_per_node = 0;
@@ -154,8 +157,8 @@ fn job(mut template: TaskTemplate, command: Vec<String>) -> ServiceSpec {
     }
 }
 
-/// Prints what the task writes until the job is over; says how the task ended. Where its node is lost another one begins,
-/// and is followed in turn.
+/// Streams the task's output until the job ends, and returns the task's exit code. If the node is lost,
+/// continues with the replacement task.
 async fn follow(cluster: &mut Cluster, id: &str) -> anyhow::Result<Exit> {
     let mut changes = Changes::of(vec![id.to_owned()]);
     let mut output = Output::default();
@@ -186,7 +189,7 @@ async fn follow(cluster: &mut Cluster, id: &str) -> anyhow::Result<Exit> {
     }
 }
 
-/// How far the output of which task was printed.
+/// The read position in a task's log.
 #[derive(Debug, Default)]
 struct Output {
     task: String,
@@ -194,7 +197,7 @@ struct Output {
 }
 
 impl Output {
-    /// Prints what is new of a task: to its end where it runs, what is left where it has ended.
+    /// Prints the task's unread log lines. Follows the log if the task is still running.
     async fn read(&mut self, cluster: &mut Cluster, row: &TaskRow) -> anyhow::Result<()> {
         let (id, state) = (row.task.id.to_string(), row.task.status.state);
         if state < TaskState::Starting || row.task.status.container.is_none() {
@@ -213,7 +216,7 @@ impl Output {
         let mut lines = std::pin::pin!(lines);
         while let Some(line) = lines.next().await {
             let line = match line {
-                // It is looked at again, through another manager if need be.
+                // The caller's loop retries, through another manager if necessary.
                 Err(_) if !state.is_terminal() => return Ok(()),
                 Err(error) => {
                     warn(&[error.to_string()]);
@@ -228,7 +231,7 @@ impl Output {
     }
 }
 
-/// A line as the command wrote it. A job runs on when nobody reads it any more.
+/// Writes a log line to the stream it came from. The job keeps running if the reader closes the pipe.
 fn print(line: LogLine) -> std::io::Result<Heard> {
     let mut bytes = line.line;
     if !line.goes_on {
@@ -241,7 +244,7 @@ fn print(line: LogLine) -> std::io::Result<Heard> {
     }
 }
 
-/// The exit code of the task; where it has none, why.
+/// Returns the task's exit code, or an error with the reason if it failed without one.
 fn outcome(row: &TaskRow) -> anyhow::Result<Exit> {
     let status = &row.task.status;
     match status.exit_code {
@@ -254,7 +257,7 @@ fn outcome(row: &TaskRow) -> anyhow::Result<Exit> {
     }
 }
 
-/// Ctrl-C, or the word to end.
+/// Listens for SIGINT and SIGTERM.
 struct Interruption {
     typed: Signal,
     told: Signal,
@@ -268,7 +271,7 @@ impl Interruption {
         })
     }
 
-    /// Returns at once when it came since it is listened for.
+    /// Waits for either signal. Returns immediately if one has arrived since the handlers were installed.
     async fn comes(&mut self) {
         tokio::select! {
             _ = self.typed.recv() => {}
@@ -302,7 +305,7 @@ mod tests {
     async fn an_interruption_that_comes_while_a_job_is_made_is_heard_afterwards() {
         let mut interruption = Interruption::listen().unwrap();
         kill_process(getpid(), Signal::TERM).unwrap();
-        // As long as the managers take.
+        // Stands in for the time that creating the job takes.
         tokio::task::yield_now().await;
         let heard = tokio::time::timeout(Duration::from_secs(30), interruption.comes()).await;
         heard.expect("it came before it was waited for");

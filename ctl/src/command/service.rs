@@ -1,4 +1,4 @@
-//! `shoal service`: make, look at, change, scale, roll back and remove services.
+//! `shoal service`: the subcommand definitions, and the `scale` and `rm` commands.
 
 use clap::{Args, Subcommand};
 
@@ -11,10 +11,10 @@ use crate::render::output::ListArgs;
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
-/// Commands about services.
+/// Subcommands of `shoal service`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Make a service
+    /// Create a service
     #[command(
         after_help = "Example:\n  shoal service create --name web --replicas 3 -p 8000:8000 nginx:1.27"
     )]
@@ -22,44 +22,44 @@ pub enum Command {
     /// List services
     #[command(visible_alias = "list", after_help = "Filters: id, name, label, mode, stack")]
     Ls(ListArgs),
-    /// List the tasks of services
+    /// List the tasks of one or more services
     #[command(after_help = format!("{}\n\nExample:\n  shoal service ps -f up-to-date=false web", task::FILTERS_HELP))]
     Ps(task::ServicePsArgs),
-    /// Show all of one or more services
+    /// Display detailed information on one or more services
     #[command(
         after_help = "Examples:\n  shoal service inspect web\n  shoal service inspect -f '{{.Spec.TaskTemplate.ContainerSpec.Image}}' web"
     )]
     Inspect {
-        /// Names, ids or unique prefixes
+        /// Service names, IDs or unique prefixes
         #[arg(required = true)]
         services: Vec<String>,
         #[command(flatten)]
-        /// How to show them.
+        /// Output flags.
         shown: ShownArgs,
     },
-    /// Set the replicas of services: all or none
+    /// Scale one or more services atomically
     #[command(after_help = "Example:\n  shoal service scale web=5 api=2")]
     Scale(ScaleArgs),
-    /// Change a service
+    /// Update a service
     #[command(
         after_help = "Examples:\n  shoal service update --image nginx:1.28 --update-parallelism 2 web\n  \
                       shoal service update --pause web"
     )]
     Update(Box<service_revise::UpdateArgs>),
-    /// Go back to an older revision
+    /// Roll a service back to an earlier revision
     #[command(after_help = "Example:\n  shoal service rollback --to 3 web")]
     Rollback(service_revise::RollbackArgs),
-    /// Wait for the newest change of services, and exit with its exit code
+    /// Wait for the latest change to one or more services, and exit with its exit code
     #[command(
         after_help = "Example:\n  shoal service update --detach --image nginx:1.28 web\n  shoal service wait web"
     )]
     Wait(attach::ServiceWaitArgs),
-    /// Show what tasks wrote
+    /// Fetch the logs of a service or task
     #[command(
         after_help = "Examples:\n  shoal service logs -f --tail 20 web\n  shoal service logs --since 10m --grep error web.2"
     )]
     Logs(service_logs::LogsArgs),
-    /// Remove services
+    /// Remove one or more services
     #[command(visible_alias = "remove", after_help = "Example:\n  shoal service rm web api")]
     Rm(RmArgs),
     /// List the revisions of a service
@@ -70,7 +70,7 @@ pub enum Command {
 /// Arguments of `service scale`.
 #[derive(Debug, Args)]
 pub struct ScaleArgs {
-    /// SERVICE=REPLICAS
+    /// Services and their new replica counts
     #[arg(required = true, value_name = "SERVICE=REPLICAS")]
     scales: Vec<String>,
     #[command(flatten)]
@@ -80,7 +80,7 @@ pub struct ScaleArgs {
 /// Arguments of `service rm`.
 #[derive(Debug, Args)]
 pub struct RmArgs {
-    /// Names, ids or unique prefixes
+    /// Service names, IDs or unique prefixes
     #[arg(required = true)]
     services: Vec<String>,
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! `shoal service logs` and `stack logs`: what tasks wrote, each line with the task it came from.
+//! `shoal service logs` and `shoal stack logs`: print the logs of tasks, each line prefixed with its task's
+//! name.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,9 +18,9 @@ use crate::exit::{self, Ends, Exit};
 use crate::render::output::{Heard, pass_on, say};
 use crate::session::Session;
 
-/// How long lines may take from a task to here.
+/// Grace period after `--until` for lines that are still in transit.
 const LAST_LINES: Duration = Duration::from_secs(1);
-/// Tasks are told apart by these; who prints to no terminal sees none.
+/// Colours for the task name prefixes. They appear only on a terminal.
 const COLOURS: [AnsiColor; 6] = [
     AnsiColor::Cyan,
     AnsiColor::Yellow,
@@ -29,21 +30,21 @@ const COLOURS: [AnsiColor; 6] = [
     AnsiColor::Red,
 ];
 
-/// Which lines, and how they are printed.
+/// Flags that select and format log lines.
 #[derive(Debug, Args)]
 pub struct LogFlags {
-    /// Go on as new lines come
+    /// Follow log output
     #[arg(short, long)]
     follow: bool,
-    /// So many of the newest lines per task, or all
+    /// Number of lines to show from the end of each task's log, or all
     #[arg(short = 'n', long, default_value = "all")]
     tail: String,
     #[command(flatten)]
     choice: LogChoice,
-    /// Show when each line was written
+    /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
-    /// Print the lines alone
+    /// Print the lines without task names
     #[arg(long)]
     raw: bool,
 }
@@ -53,7 +54,7 @@ pub struct LogFlags {
 pub struct LogsArgs {
     #[command(flatten)]
     flags: LogFlags,
-    /// A service, or one task: web, web.2 or an id
+    /// Service or task, such as web, web.2 or an ID
     service: String,
 }
 
@@ -62,9 +63,9 @@ pub struct LogsArgs {
 pub struct StackLogsArgs {
     #[command(flatten)]
     flags: LogFlags,
-    /// The stack
+    /// Stack name
     stack: String,
-    /// Only these services of it, such as web or shop_web
+    /// Only these services of the stack, such as web or shop_web
     services: Vec<String>,
 }
 
@@ -73,10 +74,10 @@ pub(crate) async fn run(session: &Session, args: LogsArgs) -> anyhow::Result<Exi
     read(cluster, vec![args.service], args.flags).await
 }
 
-/// What all services of a stack wrote, or some of them.
+/// Prints the logs of all or some services of a stack.
 ///
 /// # Errors
-/// When there is no such stack or service, or no manager answers.
+/// Fails if the stack or a service does not exist, or if no manager responds.
 pub(crate) async fn stack(session: &Session, args: StackLogsArgs) -> anyhow::Result<Exit> {
     let mut cluster = session.cluster().await?;
     let stack = cluster.stack(&args.stack).await?.name;
@@ -89,7 +90,8 @@ pub(crate) async fn stack(session: &Session, args: StackLogsArgs) -> anyhow::Res
     read(cluster, meant, args.flags).await
 }
 
-/// The services of a stack that are meant, by their full names or without the stack's; none named: all.
+/// Resolves `wanted` to full service names. The stack prefix is optional, and an empty list selects all of
+/// `names`.
 pub(super) fn services_of(stack: &str, names: Vec<String>, wanted: &[String]) -> anyhow::Result<Vec<String>> {
     if wanted.is_empty() {
         return Ok(names);
@@ -123,12 +125,13 @@ async fn read(mut cluster: Cluster, wanted: Vec<String>, flags: LogFlags) -> any
     tokio::select! {
         ended = reading => ended,
         () = passed(flags.follow.then_some(until_ns).flatten(), now_ms) => Ok(Exit::Done),
-        // The usual end of following: nothing is wrong, and nothing goes on.
+        // Ctrl-C is the normal way to stop following and leaves no operation running, so no message is
+        // printed.
         _ = tokio::signal::ctrl_c() => Ok(Exit::Interrupted),
     }
 }
 
-/// Waits until then, for ever where no end was told. Lines that are under way come within the moment after.
+/// Sleeps until `until_ns` plus a grace period for lines in transit, or forever if it is `None`.
 async fn passed(until_ns: Option<u64>, now_ms: u64) {
     match until_ns {
         Some(until_ns) => {
@@ -157,15 +160,15 @@ fn options(args: &LogFlags, now_ms: u64) -> anyhow::Result<LogOptions> {
     })
 }
 
-/// Prints lines, each with the name of its task.
+/// Prints log lines, each prefixed with its task's name.
 struct Printer<'a> {
     flags: &'a LogFlags,
     until_ns: Option<u64>,
-    /// `web.1@h2`, or `exporter.h2` of a global service, by task id.
+    /// Prefixes by task ID: `web.1@h2`, or `exporter.h2` for a global service.
     names: BTreeMap<String, String>,
-    /// Of lines that came in part, by task and stream: whether they are shown.
+    /// Whether each incomplete split line passed the filter, by task ID and `stderr` flag.
     parts: BTreeMap<(String, bool), bool>,
-    /// Whose line is not at its end yet, on standard error or not.
+    /// The task with an unterminated line on each output stream, by `stderr` flag.
     open: BTreeMap<bool, String>,
 }
 
@@ -180,7 +183,8 @@ impl<'a> Printer<'a> {
         }
     }
 
-    /// Prints what comes. When the manager goes away while new lines are waited for: what to ask another one for.
+    /// Prints the log stream. If the connection is lost while following, returns the options with which to
+    /// resume.
     async fn print(
         &mut self,
         cluster: &mut Cluster,
@@ -191,7 +195,8 @@ impl<'a> Printer<'a> {
         let mut lines = std::pin::pin!(cluster.logs(wanted, options).await?);
         while let Some(line) = lines.next().await {
             let line = match line {
-                // A task whose container is gone, a node that cannot be asked.
+                // Part of the log is unavailable, for example from a removed container or an unreachable
+                // node.
                 Err(error) if exit::of(&error) == Exit::Refused => {
                     warn(&[error.to_string()]);
                     continue;
@@ -217,7 +222,7 @@ impl<'a> Printer<'a> {
         Ok(None)
     }
 
-    /// Whether a line is asked for. The first part of one decides for the rest of it.
+    /// Returns whether a line passes the filter. The first part of a split line decides for all its parts.
     fn shows(&mut self, line: &LogLine) -> bool {
         let whose = (line.task.clone(), line.stderr);
         let shown = self.parts.remove(&whose);
@@ -228,7 +233,7 @@ impl<'a> Printer<'a> {
         shown
     }
 
-    /// A line as it is printed, or the next part of one.
+    /// Formats a line, or the next part of a split line.
     fn text(&mut self, line: &LogLine) -> Vec<u8> {
         let open = self.open.remove(&line.stderr);
         let mut text = Vec::new();
@@ -247,7 +252,7 @@ impl<'a> Printer<'a> {
         text
     }
 
-    /// What stands before a line.
+    /// Formats the prefix of a line: the task name and the optional timestamp.
     fn head(&self, line: &LogLine) -> String {
         let stamp = jiff::Timestamp::from_nanosecond(i128::from(line.time_ns)).ok();
         let stamp = stamp.filter(|_| self.flags.timestamps);
@@ -256,7 +261,7 @@ impl<'a> Printer<'a> {
             return stamp;
         }
         let name = self.names.get(&line.task).unwrap_or(&line.task);
-        // The same task has the same colour in every look.
+        // Derive the colour from the task ID, so that it is the same in every run.
         let digits = line.task.bytes().map(usize::from).sum::<usize>();
         let style = COLOURS[digits % COLOURS.len()].on_default();
         format!("{style}{name}{style:#} | {stamp}")
@@ -276,7 +281,8 @@ impl<'a> Printer<'a> {
     }
 }
 
-/// The names of all tasks of these services, or of the one that is read; none where no manager answers: ids do, too.
+/// Fetches the prefixes for all tasks of `services`, or for `task` alone if that fails. Returns an empty map
+/// on error, and the caller then prints task IDs.
 async fn named(cluster: &mut Cluster, services: &[String], task: &str) -> BTreeMap<String, String> {
     let of_services = services.iter().map(|service| format!("service={service}"));
     let tasks = match cluster.tasks(of_services.collect()).await {

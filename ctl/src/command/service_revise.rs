@@ -1,5 +1,5 @@
-//! What makes a revision of a service: `create`, `update`, `rollback`. Flags become a spec, the image gets its digest,
-//! and the cluster takes it.
+//! `shoal service create`, `update` and `rollback`: the commands that change a service's revision. They build
+//! a spec from the flags, pin its image to a digest, submit it and wait for the rollout.
 
 use clap::{Arg, ArgMatches, Args, FromArgMatches};
 use shoal_proto::network::ingress_network;
@@ -19,7 +19,7 @@ use crate::{image, registry_auth};
 /// Arguments of `service create`.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// Name of the service
+    /// Service name
     #[arg(long)]
     name: Option<String>,
     #[command(flatten)]
@@ -28,7 +28,7 @@ pub struct CreateArgs {
     image: ImageArgs,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Image, and the command with its arguments
+    /// Image, followed by an optional command and its arguments
     #[arg(value_name = "IMAGE [COMMAND]", required = true, trailing_var_arg = true, num_args = 1..)]
     words: Vec<String>,
 }
@@ -42,28 +42,28 @@ pub struct UpdateArgs {
     image: ImageArgs,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Go back to the revision before
+    /// Roll back to the previous revision
     #[arg(long, group = "word")]
     rollback: bool,
     #[command(flatten)]
     word: WordArgs,
-    /// Name, id or unique prefix
+    /// Service name, ID or unique prefix
     service: String,
 }
 
-/// What can be said to an update that is under way.
+/// Flags that control an update in progress.
 #[derive(Debug, Clone, Copy, Args)]
 struct WordArgs {
-    /// Replace no further tasks for now; what has begun is finished, and old tasks go on
+    /// Pause the update; replacements in progress finish, and the other old tasks keep running
     #[arg(long, group = "word")]
     pause: bool,
-    /// Go on with an update that was paused by hand
+    /// Resume an update that was paused manually
     #[arg(long, group = "word")]
     resume: bool,
-    /// Go on with an update that was paused because tasks failed; failures so far no longer count
+    /// Continue an update that was paused by task failures, and reset the failure count
     #[arg(long = "continue", group = "word")]
     go_on: bool,
-    /// End the update: every task goes back to the last revision that was good
+    /// Abort the update and roll all tasks back to the last good revision
     #[arg(long, group = "word")]
     abort: bool,
 }
@@ -81,13 +81,13 @@ impl WordArgs {
     }
 }
 
-/// How an image is looked up.
+/// Flags that control image resolution.
 #[derive(Debug, Clone, Args)]
 pub struct ImageArgs {
-    /// Do not ask the registry for the digest behind the tag
+    /// Do not query the registry to resolve the image digest
     #[arg(long)]
     no_resolve_image: bool,
-    /// Give this workstation's credentials for the image's registry to the cluster
+    /// Send this workstation's credentials for the image's registry to the cluster
     #[arg(long)]
     with_registry_auth: bool,
 }
@@ -95,28 +95,27 @@ pub struct ImageArgs {
 /// Arguments of `service rollback`.
 #[derive(Debug, Args)]
 pub struct RollbackArgs {
-    /// Number of the revision to go back to; without it the one before
+    /// Revision to roll back to; defaults to the previous one
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     to: u64,
-    /// Bring the settings back, too: replicas, policies, labels
+    /// Also restore the settings: replicas, policies and labels
     #[arg(long)]
     settings: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Name, id or unique prefix
+    /// Service name, ID or unique prefix
     service: String,
 }
 
-/// The flags of the table that `service create` takes.
+/// The spec flags of `service create`, generated from the table in the `flags` module.
 #[derive(Debug, Clone)]
 pub struct CreateFlags(ArgMatches);
 
-/// The flags of the table that `service update` takes.
+/// The spec flags of `service update`, generated from the table in the `flags` module.
 #[derive(Debug, Clone)]
 pub struct UpdateFlags(ArgMatches);
 
 impl CreateFlags {
-    /// What was given.
     pub(super) const fn matches(&self) -> &ArgMatches {
         &self.0
     }
@@ -181,8 +180,9 @@ async fn make(session: &Session, args: CreateArgs) -> anyhow::Result<Exit> {
     Ok(exit)
 }
 
-/// Looks the digest up once, and takes the credentials along where that was asked for. A registry may be slow: what the
-/// cluster would refuse anyway is refused before it is asked.
+/// Pins the image to a digest, and returns the registry credentials if `--with-registry-auth` is set.
+/// Validates the spec with a dry run first, so that an invalid spec fails without waiting for a slow
+/// registry.
 pub(super) async fn prepare_image(
     cluster: &mut Cluster,
     spec: &mut ServiceSpec,
@@ -259,7 +259,8 @@ async fn change(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
         .await?;
     warn(&written.warnings);
     args.wait.say(&format!("{}\n", args.service));
-    // Settings alone start no rollout: one that was rolled back before is not this order's outcome.
+    // A change to the settings alone starts no rollout, so an earlier rollback must not count as this
+    // update's failure.
     let goal = if spec.template == *seen.revision.template {
         Goal::Settled
     } else {
@@ -268,9 +269,10 @@ async fn change(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
     wait::services(&mut cluster, vec![id], goal, args.wait).await
 }
 
-/// Puts names where the cluster keeps ids: flags name networks, and the cluster reads the names again.
+/// Replaces the network IDs in a template with names, so that flags can match them. The cluster resolves the
+/// names again.
 pub(super) async fn name_networks(cluster: &mut Cluster, template: &mut TaskTemplate) -> anyhow::Result<()> {
-    // Where the service needs it, the cluster puts it back there itself.
+    // The cluster attaches the ingress network again if the service needs it.
     let ingress = NetworkTarget::Cluster(ingress_network());
     template.networks.retain(|used| used.network != ingress);
     for used in &mut template.networks {
@@ -298,7 +300,7 @@ async fn roll_back(session: &Session, args: RollbackArgs) -> anyhow::Result<Exit
     wait::services(&mut cluster, vec![written.id], Goal::Settled, args.wait).await
 }
 
-/// `service update --rollback`, which Swarm has, too.
+/// Handles `service update --rollback`, which exists for compatibility with Swarm.
 async fn go_back(session: &Session, args: UpdateArgs) -> anyhow::Result<Exit> {
     let back = RollbackArgs {
         to: 0,
@@ -317,10 +319,10 @@ async fn steer(session: &Session, args: UpdateArgs, word: Steering) -> anyhow::R
     args.wait.say(&format!("{}\n", args.service));
     let leads_back = |rollout: &Rollout| rollout.direction == Direction::Rollback;
     let goal = match word {
-        // What has begun is finished, and nothing else is to come.
+        // Replacements in progress finish on their own, so there is no goal to wait for.
         Steering::Pause => return Ok(Exit::Done),
         Steering::Abort => Goal::Settled,
-        // A rollback is no failure where it is what goes on.
+        // When the resumed rollout is itself a rollback, completing it is not a failure.
         _ if seen.row.service.rollout.as_ref().is_some_and(leads_back) => Goal::Settled,
         _ => Goal::Converged,
     };

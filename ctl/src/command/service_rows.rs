@@ -1,4 +1,4 @@
-//! `shoal service ls` and `service history`: services and their revisions as rows.
+//! `shoal service ls` and `shoal service history`: format services and revisions as table rows and JSON.
 
 use clap::Args;
 use serde_json::json;
@@ -18,7 +18,7 @@ use crate::session::Session;
 pub struct HistoryArgs {
     #[command(flatten)]
     print: PrintArgs,
-    /// Name, id or unique prefix
+    /// Service name, ID or unique prefix
     service: String,
 }
 
@@ -28,7 +28,7 @@ pub(super) async fn list(session: &Session, args: ListArgs) -> anyhow::Result<Ex
     Ok(Exit::Done)
 }
 
-/// Prints services as `service ls` does.
+/// Prints services in the format of `service ls`.
 pub(crate) fn print_services(args: &ListArgs, mut rows: Vec<ServiceRow>) -> anyhow::Result<()> {
     rows.sort_by(|a, b| natural(&a.service.name, &b.service.name));
     let head = [
@@ -90,7 +90,7 @@ fn item(row: &ServiceRow) -> Item {
     }
 }
 
-/// The state of the last update. Empty if it completed.
+/// Formats the state of the last update. Returns an empty string if it completed.
 fn update(row: &ServiceRow) -> String {
     let Some(rollout) = &row.service.rollout else {
         return String::new();

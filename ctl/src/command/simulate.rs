@@ -1,4 +1,5 @@
-//! `shoal simulate`: which tasks would move where, and which would find no place.
+//! `shoal simulate`: shows which tasks would move, and which could not be rescheduled, if nodes failed or
+//! were drained.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -10,16 +11,16 @@ use crate::render::table::Table;
 use crate::session::Session;
 use crate::values::show_duration;
 
-/// Below the options.
+/// Help text shown after the options.
 pub const HELP: &str = "Examples:\n  shoal simulate --kill h3                 # may h3 be lost?\n  shoal simulate --drain h2 --drain h3     # where would everything go?\n  shoal simulate --kill h1 --drain h2 --format json\n\nEnds with 1 where a task would be left without a place.";
 
 /// Arguments of `simulate`.
 #[derive(Debug, Args)]
 pub struct SimulateArgs {
-    /// A node that is gone from one moment to the next; may be given several times
+    /// Simulate the sudden failure of this node (repeatable)
     #[arg(long, value_name = "NODE")]
     kill: Vec<String>,
-    /// A node that is drained; may be given several times
+    /// Simulate draining this node (repeatable)
     #[arg(long, value_name = "NODE")]
     drain: Vec<String>,
     #[command(flatten)]
@@ -35,7 +36,7 @@ pub(crate) async fn run(session: &Session, args: SimulateArgs) -> anyhow::Result
     Ok(tell(&found, args.output.format))
 }
 
-/// Says what would happen; it ends as a refusal where a task would be left without a place.
+/// Prints a simulation. Returns exit code 1 if any task could not be rescheduled.
 pub(super) fn tell(found: &Simulation, format: Format) -> Exit {
     match format {
         Format::Json => say(&format!("{}\n", data(found))),
@@ -53,7 +54,8 @@ fn text(found: &Simulation) -> String {
     table(&found.tasks) + &verdict(found)
 }
 
-/// Where each task goes, and why not where it does not, and an empty line; nothing where there is none.
+/// Renders each task's destination, or its reason for not moving, followed by a blank line. Returns an empty
+/// string if there are no tasks.
 pub(super) fn table(fates: &[Fate]) -> String {
     let tells_why = fates.iter().any(|fate| !fate.reason.is_empty());
     let columns = if tells_why { 4 } else { 3 };
@@ -94,7 +96,7 @@ fn verdict(found: &Simulation) -> String {
     format!("{moved}{time}{rest}.\n")
 }
 
-/// Where each task goes, for programs.
+/// Converts the task outcomes to JSON.
 pub(super) fn fates(fates: &[Fate]) -> Vec<Value> {
     let fate = |fate: &Fate| {
         json!({

@@ -1,4 +1,4 @@
-//! `shoal stack`: deploy, list, look at and remove stacks.
+//! `shoal stack`: the subcommand definitions, and the `ls` and `services` commands.
 
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -16,24 +16,24 @@ use crate::render::output::{Item, ListArgs, print_list};
 use crate::render::table::natural;
 use crate::session::Session;
 
-/// Commands about stacks.
+/// Subcommands of `shoal stack`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Deploy a stack from Compose files, and wait for the outcome
+    /// Deploy a stack from Compose files and wait for the result
     #[command(
         visible_alias = "up",
         after_help = "Example:\n  shoal stack deploy -c compose.yaml shop"
     )]
     Deploy(Box<stack_deploy::DeployArgs>),
-    /// Wait for the newest deploy of a stack, and exit with its exit code
+    /// Wait for the latest deploy of a stack, and exit with its exit code
     #[command(
         after_help = "Example:\n  shoal stack deploy --detach -c compose.yaml shop\n  shoal stack wait shop"
     )]
     Wait(attach::StackWaitArgs),
-    /// Say what holds for Compose files, offline
+    /// Validate Compose files offline
     #[command(after_help = "Example:\n  shoal stack check -c compose.yaml --strict")]
     Check(stack_files::CheckArgs),
-    /// Print Compose files as one, with variables put in, offline
+    /// Print the merged and interpolated Compose files, offline
     #[command(
         after_help = "Examples:\n  shoal stack config -c compose.yaml -c compose.prod.yaml\n  shoal stack config --lock-image-digests > images.yaml"
     )]
@@ -50,35 +50,35 @@ pub enum Command {
     /// List the revisions of a stack
     #[command(after_help = "Example:\n  shoal stack history shop")]
     History(stack_history::HistoryArgs),
-    /// Show all of one revision of a stack
+    /// Display detailed information on a revision of a stack
     #[command(after_help = "Example:\n  shoal stack inspect --revision 3 shop")]
     Inspect(stack_history::InspectArgs),
-    /// Show what lies between two revisions, or between a file and what runs; changes nothing
+    /// Show the differences between two revisions, or between a file and the running stack
     #[command(
         after_help = "Examples:\n  shoal stack diff shop 3 5\n  shoal stack diff --exit-code -c compose.yaml shop"
     )]
     Diff(Box<stack_diff::DiffArgs>),
-    /// Go back to an older revision of the whole stack, and wait for the outcome
+    /// Roll a stack back to an earlier revision and wait for the result
     #[command(after_help = "Example:\n  shoal stack rollback --to 3 shop")]
     Rollback(stack_history::RollbackArgs),
-    /// Show what the tasks of a stack wrote, in the order of time
+    /// Fetch the logs of a stack's tasks, in time order
     #[command(after_help = "Example:\n  shoal stack logs -f --tail 20 shop web api")]
     Logs(service_logs::StackLogsArgs),
-    /// Replace the tasks of a stack by new ones, as an update does
+    /// Replace the tasks of a stack with a rolling update
     #[command(after_help = "Example:\n  shoal stack restart shop web")]
     Restart(stack_restart::RestartArgs),
-    /// Take the replicas of a stack away for a while; settings, networks, volumes and the number of replicas stay
+    /// Stop the replicas of a stack; keeps its settings, networks, volumes and replica counts
     #[command(after_help = "Examples:\n  shoal stack stop shop\n  shoal stack stop shop worker")]
     Stop(stack_restart::StopArgs),
-    /// Bring back the replicas that a stack had before it was stopped
+    /// Start a stopped stack with its previous replica counts
     #[command(after_help = "Example:\n  shoal stack start shop")]
     Start(stack_restart::StopArgs),
-    /// Let every node that could run a stack fetch its images now, before a deployment needs them
+    /// Pull a stack's images on every node that could run it, ahead of a deploy
     #[command(
         after_help = "Examples:\n  shoal stack pull -c compose.yaml shop   # what the file would run\n  shoal stack pull shop                   # what runs, for nodes that came since"
     )]
     Pull(Box<Timed<stack_pull::PullArgs>>),
-    /// Remove stacks: services, networks, secrets and configs; volumes stay
+    /// Remove one or more stacks with their services, networks, secrets and configs; keeps volumes
     #[command(
         visible_aliases = ["remove", "down"],
         after_help = "Examples:\n  shoal stack rm shop\n  shoal stack rm --volumes shop    # with its data"
@@ -91,7 +91,7 @@ pub enum Command {
 pub struct ServicesArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// The stack
+    /// Stack name
     stack: String,
 }
 

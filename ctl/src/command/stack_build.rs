@@ -1,5 +1,5 @@
-//! Images of services with `build:`: made, and pushed when that is wanted, by this machine's Docker, whose words are passed
-//! on. Asks no manager.
+//! Builds, and optionally pushes, the images of services with `build:`. Runs the local `docker` CLI and
+//! forwards its output to standard error. Does not contact a manager.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -14,43 +14,45 @@ use tokio::process::Command;
 use crate::compose::build::{self, Build};
 use crate::exit::{Ends, Exit};
 
-/// Which image a task was made from when no registry has it: a new one makes new tasks.
+/// Container label with the ID of a locally built image that has no digest. A rebuild changes the label and
+/// so replaces the tasks.
 const BUILT_LABEL: &str = "io.shoal.built";
 
-/// Turns off the provenance attestation that buildx adds by default. It contains the build time, and the containerd image
-/// store includes it in the image's id and digest, so an unchanged build would replace all tasks. A variable is used because
-/// the classic builder rejects `--provenance`. `provenance:` and `sbom:` in the Compose file still apply.
+/// Turns off the provenance attestation that buildx adds by default. It contains the build time, and the
+/// containerd image store includes it in the image's ID and digest, so an unchanged build would replace all
+/// tasks. An environment variable is used because the classic builder rejects `--provenance`. `provenance:`
+/// and `sbom:` in the Compose file still apply.
 const NO_DEFAULT_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
-/// Of an image's id, in the name it is sent under.
+/// Number of image ID characters appended to the tag of a shipped image.
 const ID_CHARS: usize = 12;
-/// What a tag may have.
+/// Maximum length of an image tag.
 const TAG_CHARS_MAX: usize = 128;
 
-/// What is to be done about images that are built.
+/// Whether images are built, and how they reach the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Make {
-    /// Nothing: the plan is shown with the images as they are.
+    /// Skips the build. A dry run uses the existing images.
     Nothing,
-    /// They are built and stay on this machine.
+    /// Builds the images and keeps them on this machine.
     Here,
-    /// They are built and pushed to the registry of their name.
+    /// Builds the images and pushes them to their registries.
     Pushed,
-    /// They are built and get a name of their own: the cluster's nodes are sent them.
+    /// Builds the images and gives them a content-specific tag, for upload directly to the nodes.
     Shipped,
 }
 
-/// An image that was built.
+/// A built image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Built {
-    /// By which any node can pull it; none when it was not pushed.
+    /// The registry digest, or `None` if the image was not pushed.
     digest: Option<String>,
-    /// By which this machine's Engine knows it.
+    /// The image ID in the local Engine.
     id: String,
     platforms: Vec<Platform>,
 }
 
-/// This machine's Docker.
+/// A wrapper around the local `docker` CLI.
 pub(super) struct Docker {
     program: OsString,
 }
@@ -64,11 +66,11 @@ impl Default for Docker {
 }
 
 impl Docker {
-    /// Makes the images of all services that have one to make, and writes into the services which they are. Returns the
-    /// full names of these services.
+    /// Builds the images of all services with `build:` and updates their specs to reference the results.
+    /// Returns the full names of those services.
     ///
     /// # Errors
-    /// When one cannot be built or pushed; nothing has changed in the cluster then.
+    /// Fails if a build or push fails. The cluster is then unchanged.
     pub(super) async fn make(
         &self,
         builds: &BTreeMap<String, Build>,
@@ -99,7 +101,7 @@ impl Docker {
                 let own = own_name(&image, &built.id);
                 self.tag(&image, &own).await?;
                 service.template.container.image = own;
-                // No registry has it, and none is to be asked.
+                // The image is in no registry, so the nodes must not try to pull it.
                 service.template.container.pull = PullPolicy::Never;
             } else if built.digest.is_none() {
                 anstream::eprintln!(
@@ -119,7 +121,7 @@ impl Docker {
         Ok(done)
     }
 
-    /// What there is to know of an image that was built, after it was pushed if it is to be.
+    /// Pushes a built image if `make` requires it, and returns its digest, ID and platforms.
     async fn one(&self, service: &str, image: &str, build: &Build, make: Make) -> anyhow::Result<Built> {
         let digest = match make {
             Make::Pushed => {
@@ -155,20 +157,20 @@ impl Docker {
             command.env(NO_DEFAULT_ATTESTATIONS, "1");
         }
         command.envs(&build.environment);
-        // Standard output is for data.
+        // Standard output is reserved for the command's results.
         command.stdout(std::io::stderr());
         if build.dockerfile.is_some() {
             command.stdin(Stdio::piped());
         }
         let mut child = self.spawn(command)?;
         if let Some((mut input, text)) = child.stdin.take().zip(build.dockerfile.as_ref()) {
-            // A program that ends early says itself why.
+            // If `docker` exits early it prints its own error, so a failed write can be ignored.
             let _ = input.write_all(text.as_bytes()).await;
         }
         ended(child.wait().await?, "build")
     }
 
-    /// Pushes an image and returns the digest under which the registry has it.
+    /// Pushes an image and returns its registry digest.
     async fn push(&self, image: &str) -> anyhow::Result<String> {
         let mut command = self.command(["push", image]);
         command.stdout(Stdio::piped());
@@ -189,7 +191,7 @@ impl Docker {
         ended(child.wait().await?, "tag")
     }
 
-    /// The archive of an image, as this machine's Engine writes it.
+    /// Starts `docker save`, which writes the image archive to the child's standard output.
     pub(super) fn save(&self, image: &str) -> anyhow::Result<tokio::process::Child> {
         let mut command = self.command(["save", image]);
         command.stdout(Stdio::piped());
@@ -228,7 +230,7 @@ impl Docker {
     }
 }
 
-/// Whether all images have a registry in their names: one without would go to the place of Docker's own.
+/// Rejects image names without a `/`, which would be pushed to Docker Hub's official `library` namespace.
 fn can_be_pushed(builds: &BTreeMap<String, Build>, services: &[ServiceSpec]) -> anyhow::Result<()> {
     let built = services
         .iter()
@@ -255,8 +257,8 @@ fn ended(status: std::process::ExitStatus, what: &str) -> anyhow::Result<()> {
     ))
 }
 
-/// `shop-api:2` with the beginning of the image's id behind its tag: another content has another name, and the same one
-/// makes no new tasks.
+/// Appends the start of the image ID to the tag, as in `shop-api:2-0123456789ab`. The name then changes, and
+/// tasks are replaced, only if the content changes.
 fn own_name(image: &str, id: &str) -> String {
     let id = id.strip_prefix("sha256:").unwrap_or(id);
     let id = id.get(..ID_CHARS).unwrap_or(id);
@@ -268,7 +270,7 @@ fn own_name(image: &str, id: &str) -> String {
     format!("{path}:{tag}-{id}")
 }
 
-/// `1.2: digest: sha256:… size: 528`
+/// Parses the digest from a line of `docker push` output, such as `1.2: digest: sha256:… size: 528`.
 fn digest_in(line: &str) -> Option<String> {
     let (_, rest) = line.split_once("digest: ")?;
     let digest = rest.split_whitespace().next()?;

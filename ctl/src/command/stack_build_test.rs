@@ -1,4 +1,4 @@
-//! What Docker is asked for, by a script that stands for it and writes down its words.
+//! Tests image builds against a fake `docker` script that records its arguments.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -38,7 +38,7 @@ secrets:
 
 const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
-/// A program that notes its words, and answers as Docker does.
+/// Installs a fake `docker` that records its arguments and prints canned output.
 fn docker(folder: &Path, build_ends_with: i32) -> Docker {
     let script = format!(
         "#!/bin/sh\necho \"$@\" >> {0}/words\ncase \"$1\" in\n  build) cat >> {0}/dockerfile; echo \"$TOKEN$VERSION$PASSED\" >> {0}/token; \
@@ -55,7 +55,7 @@ fn docker(folder: &Path, build_ends_with: i32) -> Docker {
     }
 }
 
-/// The file's services, and what makes their images.
+/// Loads `FILE` and returns its builds and service specs.
 fn read(folder: &Path) -> (BTreeMap<String, compose::build::Build>, Vec<ServiceSpec>) {
     fs::write(folder.join("key.pem"), "k").unwrap();
     read_text(folder, FILE)

@@ -1,4 +1,5 @@
-//! `shoal stack config`: the files as one. Offline, unless images are to be pinned to what their tags mean now.
+//! `shoal stack config`: prints the merged Compose files. Works offline unless image tags are resolved to
+//! digests.
 
 use std::collections::BTreeMap;
 
@@ -16,18 +17,19 @@ use crate::session::Session;
 pub struct ConfigArgs {
     #[command(flatten)]
     files: FileArgs,
-    /// Print only the images, each with the digest that its tag has now: a further file that keeps a stack at them
+    /// Print an override file that pins each image to its tag's current digest
     #[arg(long)]
     lock_image_digests: bool,
-    /// Print everything, with each image's digest behind its tag
+    /// Print the full configuration with each image pinned to its digest
     #[arg(long, conflicts_with = "lock_image_digests")]
     resolve_image_digests: bool,
 }
 
-/// Prints the files as one, with variables put in. In this folder it reads as they do, whichever one they are in.
+/// Prints the merged and interpolated files. Used from the current directory, the output is equivalent to the
+/// input files, wherever those are.
 ///
 /// # Errors
-/// With [`Exit::Usage`] when they cannot be deployed; when digests are asked for and one is not known.
+/// Fails with [`Exit::Usage`] if the files are invalid. Also fails if a requested digest cannot be resolved.
 pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<Exit> {
     let loaded = args.files.load(None)?;
     if !args.lock_image_digests && !args.resolve_image_digests {
@@ -43,7 +45,7 @@ pub(crate) async fn run(session: &Session, args: ConfigArgs) -> anyhow::Result<E
     Ok(Exit::Done)
 }
 
-/// The image of each service that is deployed, with its digest.
+/// Returns the image reference of each service, pinned to a digest, by service name.
 async fn pinned(session: &Session, loaded: &Loaded) -> anyhow::Result<BTreeMap<String, String>> {
     let mut cluster = session.cluster().await?;
     let mut known: BTreeMap<&str, String> = BTreeMap::new();

@@ -1,4 +1,9 @@
-//! `shoal stack deploy`: everything that can be wrong is said first, then one transaction, then waiting for its outcome.
+//! `shoal stack deploy`. A deploy has three phases:
+//!
+//! 1. Prepare: load and validate the Compose files, build images, and resolve tags to digests. Errors at this
+//!    stage leave the stack unchanged. `stack diff` and `stack pull` share this phase.
+//! 2. Apply: upload the secret and config data, and submit the whole stack as one transaction.
+//! 3. Wait: follow the services until the deploy converges, fails or is rolled back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,55 +34,56 @@ use crate::{registry_auth, render};
 pub struct DeployArgs {
     #[command(flatten)]
     files: FileArgs,
-    /// Remove what the file does not name any more; networks, secrets and configs once no rollback needs them
+    /// Remove objects that are no longer in the file; networks, secrets and configs go once no rollback needs
+    /// them
     #[arg(long)]
     prune: bool,
-    /// With --build: push the images to the registries that their names begin with, so that every node can get them
+    /// With --build, push the images to their registries so that every node can pull them
     #[arg(long, requires = "build")]
     push: bool,
-    /// With --build: send the images to every node that could run their services, where there is no registry; again when a
-    /// node has joined
+    /// With --build, upload the images directly to every node that could run them, without a registry; repeat
+    /// after a node joins
     #[arg(long, requires = "build", conflicts_with = "push")]
     ship: bool,
-    /// When to ask the registry for the digest behind a tag: always, when the image in the file changed, or never: then
-    /// nodes pull what they are missing. The default is the cluster's --resolve-images
+    /// When to resolve image tags to digests; with never, nodes pull missing images by tag. Defaults to the
+    /// cluster's --resolve-images
     #[arg(long, visible_alias = "pull", value_name = "WHEN")]
     resolve_image: Option<Resolve>,
-    /// Give this workstation's credentials for the images' registries to the cluster
+    /// Send this workstation's credentials for the images' registries to the cluster
     #[arg(long)]
     with_registry_auth: bool,
     #[command(flatten)]
     select: SelectArgs,
-    /// What becomes of the whole stack when a service fails; without it what the file says, else back if a changed service
-    /// asks for that
+    /// Action for the whole stack when a service fails. Defaults to the file's setting, or else to rollback
+    /// if a changed service is set to roll back
     #[arg(long, value_name = "ACTION")]
     on_failure: Option<FailureOfStack>,
-    /// Deploy although a variable that is not set would blank a value of a running service
+    /// Deploy even if an unset variable would blank a value of a running service
     #[arg(long)]
     allow_unset: bool,
-    /// Only show what would be done, and why: nothing is written
+    /// Only show the planned changes and their reasons
     #[arg(long)]
     dry_run: bool,
-    /// Only while this is the stack's newest revision, as --dry-run told it; else nothing is done and the exit code
-    /// is 7. What was done to its services beside deployments is not looked at
+    /// Deploy only if this is still the stack's latest revision, as printed by --dry-run; otherwise exit with
+    /// code 7. Changes made directly to services are not detected
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
     #[command(flatten)]
     wait: WaitArgs,
-    /// Name of the stack; without it, name: in the file or the folder's name
+    /// Stack name; defaults to name: in the file, or the directory name
     stack: Option<String>,
 }
 
-/// What becomes of the stack when a service fails.
+/// The action for the whole stack when a service fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum FailureOfStack {
-    /// Everything stays as it is then.
+    /// Leave the stack in its current state
     Pause,
-    /// All services go back to the last deployment that was good.
+    /// Roll all services back to the last successful deploy
     Rollback,
 }
 
-/// A stack from files, as far as it can be made ready without changing anything.
+/// Options for preparing a stack from Compose files.
 pub(super) struct FromFiles<'a> {
     pub(super) files: &'a FileArgs,
     pub(super) select: &'a SelectArgs,
@@ -90,7 +96,7 @@ pub(super) struct FromFiles<'a> {
     pub(super) allow_unset: bool,
 }
 
-/// It is ready.
+/// A stack that is ready to submit, with the client and the stack's current services.
 pub(super) struct Prepared {
     pub(super) cluster: Cluster,
     pub(super) stack: String,
@@ -99,10 +105,10 @@ pub(super) struct Prepared {
     before: Vec<ServiceRow>,
 }
 
-/// Loads the files and turns tags into digests.
+/// Loads and validates the files, builds images if requested, and resolves tags to digests.
 ///
 /// # Errors
-/// When the files cannot be deployed, or no manager answers.
+/// Fails if the files are invalid or no manager responds.
 pub(super) async fn prepare(session: &Session, from: &FromFiles<'_>) -> anyhow::Result<Prepared> {
     let loaded = from.files.load(from.stack.clone())?;
     for file in &loaded.env_files {
@@ -157,7 +163,8 @@ pub(super) async fn prepare(session: &Session, from: &FromFiles<'_>) -> anyhow::
     })
 }
 
-/// Files that were deployed under their own name become a second stack where a variable names them now.
+/// Warns if `COMPOSE_PROJECT_NAME` would create a second stack from files that are already deployed under
+/// their default name.
 async fn warn_of_second(cluster: &mut Cluster, loaded: &Loaded) -> anyhow::Result<()> {
     let (own, named) = (&loaded.own_name, &loaded.stack);
     if own != named && !own.is_empty() && !services(cluster, own).await?.is_empty() {
@@ -172,7 +179,7 @@ async fn warn_of_second(cluster: &mut Cluster, loaded: &Loaded) -> anyhow::Resul
 /// Deploys a stack and waits for the outcome.
 ///
 /// # Errors
-/// With the exit code that says how it ended.
+/// Returns an error with the exit code that matches the outcome.
 pub(crate) async fn run(session: &Session, args: DeployArgs) -> anyhow::Result<Exit> {
     let wait = args.wait.only_planned_if(args.dry_run);
     wait.carry_out(deploy(session, args)).await
@@ -240,7 +247,7 @@ async fn deploy(session: &Session, args: DeployArgs) -> anyhow::Result<Exit> {
     Ok(exit)
 }
 
-/// Says what would be done, and of which revision of the stack that was told.
+/// Prints the plan of a dry run and the stack revision it is based on.
 async fn rehearse(prepared: Prepared, order: DeployOrder, format: Format) -> anyhow::Result<Exit> {
     let Prepared {
         mut cluster,
@@ -248,7 +255,8 @@ async fn rehearse(prepared: Prepared, order: DeployOrder, format: Format) -> any
         converted,
         ..
     } = prepared;
-    // Looked up before: a plan that was made of a later one is refused, and none is taken for what it is not.
+    // Read the revision before planning. If another deploy lands in between, `--if-revision` then rejects the
+    // plan instead of accepting an outdated one.
     let rows = cluster.stacks(vec![format!("name={stack}")]).await?;
     let stored = rows
         .iter()
@@ -274,7 +282,7 @@ async fn rehearse(prepared: Prepared, order: DeployOrder, format: Format) -> any
     Ok(Exit::Done)
 }
 
-/// Prints what would be done, or what differs.
+/// Prints a plan or a diff.
 pub(super) fn print_plan(changes: &[Change], format: Format) {
     match format {
         Format::Table => say(&render::plan::text(changes)),
@@ -285,12 +293,12 @@ pub(super) fn print_plan(changes: &[Change], format: Format) {
     };
 }
 
-/// Services of the stack, none before its first deployment.
+/// Lists the stack's services. The list is empty before the first deploy.
 async fn services(cluster: &mut Cluster, stack: &str) -> anyhow::Result<Vec<ServiceRow>> {
     cluster.services(vec![format!("stack={stack}")]).await
 }
 
-/// The current specs of those services that exist already, by name.
+/// Fetches the current spec of each service in `wanted` that already exists, by name.
 async fn running(
     cluster: &mut Cluster,
     wanted: &[ServiceSpec],
@@ -316,7 +324,8 @@ async fn running(
     Ok(running)
 }
 
-/// What each service is waited for. `before` and `now` are the stack's services before and after the order.
+/// Selects the wait goal for each service. `before` and `now` are the stack's services before and after the
+/// deploy.
 fn goals(deployed: &StackDeployed, before: &[ServiceRow], now: &[ServiceRow]) -> BTreeMap<String, Goal> {
     let services = deployed.changes.iter().filter(|change| change.kind == "service");
     let waited_for = services.filter_map(|change| {
@@ -346,12 +355,12 @@ fn goal(change: &StackChange, before: Option<&Service>, now: Option<&Service>) -
         rollout.direction == Direction::Update && rollout.state != RolloutState::Completed
     };
     match before.zip(now) {
-        // An order that makes no new revision starts no rollout: one that was rolled back before is not its outcome. An
-        // update that has not ended is, since this order asks for the same.
+        // A deploy that creates no new service revision starts no rollout, so an earlier rollback is not its
+        // outcome. An unfinished update does count, because this deploy requests the same revision.
         Some((before, now))
             if before.revision == now.revision && !before.rollout.as_ref().is_some_and(is_open) =>
         {
-            // With as many tasks as before it has nothing new to do.
+            // With an unchanged mode and replica count, the service has no new work to do.
             let is_as_before = before.settings.mode == now.settings.mode;
             if is_as_before { Goal::Found } else { Goal::Settled }
         }
@@ -359,16 +368,17 @@ fn goal(change: &StackChange, before: Option<&Service>, now: Option<&Service>) -
     }
 }
 
-/// An update that was paused before a deployment, and that this did not let go on: it is no part of the outcome.
+/// Returns the rollout if it was paused before the deploy and the deploy did not restart it. Such a rollout
+/// does not affect the outcome.
 fn stays_paused<'s>(before: Option<&Service>, now: Option<&'s Service>) -> Option<&'s Rollout> {
     let is_paused = |rollout: &&Rollout| rollout.state == RolloutState::Paused;
     let before = before?.rollout.as_ref().filter(is_paused)?;
     let now = now?.rollout.as_ref().filter(is_paused)?;
-    // One that goes on anew began anew.
+    // A restarted rollout has a new start time.
     ((before.to, before.started_at) == (now.to, now.started_at)).then_some(now)
 }
 
-/// The word that lets a paused update go on.
+/// Returns the `service update` flag that unpauses this rollout.
 fn goes_on_with(paused: &Rollout) -> &'static str {
     match paused.reason {
         Some(Reason::TooManyFailures { .. }) => "--continue",
@@ -376,7 +386,7 @@ fn goes_on_with(paused: &Rollout) -> &'static str {
     }
 }
 
-/// What was done.
+/// Prints the changes that were applied.
 pub(super) fn tell(stack: &str, deployed: &StackDeployed, format: Format) {
     let changes = plan::of(deployed);
     match format {
@@ -400,7 +410,8 @@ pub(super) fn tell(stack: &str, deployed: &StackDeployed, format: Format) {
     }
 }
 
-/// This workstation's credentials, by registry. One that is missing is told: the image may be public.
+/// Loads this workstation's credentials for the images, by registry. Missing credentials are only a warning,
+/// because the image may be public.
 pub(super) fn credentials<'i>(images: impl Iterator<Item = &'i str>) -> BTreeMap<String, Credential> {
     let mut found = BTreeMap::new();
     let mut asked = BTreeSet::new();

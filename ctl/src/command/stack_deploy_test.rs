@@ -1,4 +1,4 @@
-//! What a deployment takes over from what runs, and what it waits for.
+//! Tests for a deploy's wait goals and for the image data it carries over from running services.
 
 use serde_json::json;
 use shoal_proto::id::{RevisionId, ServiceId};
@@ -61,7 +61,7 @@ fn a_deployment_that_is_repeated_is_waited_for_like_the_first() {
     let again = |before: &Service| goal_of("unchanged", Some(before), Some(before));
     for state in [RolloutState::Running, RolloutState::Paused] {
         assert_eq!(again(&with(Direction::Update, state)), Goal::Converged);
-        // The way back is what this order asks for.
+        // The rollback already targets the revision that this deploy requests.
         assert_eq!(again(&with(Direction::Rollback, state)), Goal::Found);
     }
     assert_eq!(
@@ -106,7 +106,7 @@ fn an_update_that_stays_paused_is_not_waited_for_whatever_else_changes() {
         last: String::new(),
     });
     assert_eq!(word(&now), Some("--continue"));
-    // It went on anew, and paused again.
+    // The rollout was restarted and paused again.
     now.rollout.as_mut().unwrap().started_at = Timestamp::from_ms(1);
     assert_eq!(word(&now), None);
     let runs = service(2, Some((Direction::Update, RolloutState::Running)));

@@ -1,4 +1,4 @@
-//! `shoal stack diff`: what lies between two revisions of a stack, or between a file and the cluster. Changes nothing.
+//! `shoal stack diff`: compares two revisions of a stack, or Compose files with the running stack.
 
 use clap::Args;
 
@@ -18,25 +18,25 @@ use crate::session::Session;
 pub struct DiffArgs {
     #[command(flatten)]
     files: FileArgs,
-    /// With -c: as if the services that the file does not name any more were removed
+    /// With -c, show services that are no longer in the file as removed
     #[arg(long, requires = "files")]
     prune: bool,
     #[command(flatten)]
     select: SelectArgs,
-    /// With -c: when to ask the registry for the digest behind a tag, as for `stack deploy`
+    /// With -c, when to resolve image tags to digests, as in `stack deploy`
     #[arg(long, visible_alias = "pull", value_name = "WHEN", requires = "files")]
     resolve_image: Option<Resolve>,
-    /// End with 8 when something differs
+    /// Exit with code 8 if there are differences
     #[arg(long)]
     exit_code: bool,
     #[command(flatten)]
     output: FormatArgs,
-    /// Name of the stack; with -c it may be left out, as for `stack deploy`
+    /// Stack name; optional with -c, as in `stack deploy`
     stack: Option<String>,
-    /// Revision to begin at; without it the one before the newest
+    /// Old revision; defaults to the one before the latest
     #[arg(value_name = "FROM")]
     from: Option<u64>,
-    /// Revision to end at; without it the newest
+    /// New revision; defaults to the latest
     #[arg(value_name = "TO")]
     to: Option<u64>,
 }

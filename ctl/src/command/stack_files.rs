@@ -1,4 +1,5 @@
-//! The Compose files of a stack: which ones, what is said about them, and `stack check`. Works offline.
+//! The flags that select a stack's Compose files, loading them with diagnostics, and `shoal stack check`.
+//! Works offline.
 
 use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
@@ -14,14 +15,14 @@ use crate::exit::{Ends, Exit};
 use crate::render::diagnostic::{self, Style};
 use crate::render::output::{Format, FormatArgs, say};
 
-/// Most bytes taken from standard input.
+/// Maximum number of bytes read from standard input.
 const STDIN_BYTES_MAX: u64 = 4 << 20;
 
-/// Which files make the stack.
+/// Flags that select and load Compose files.
 #[derive(Debug, Clone, Args)]
 pub struct FileArgs {
-    /// Compose file, or - for standard input; several are merged in order. Without one: those of COMPOSE_FILE, else
-    /// compose.yaml, docker-compose.yml or docker-stack.yml of this folder
+    /// Compose file, or - for standard input; multiple files are merged in order. Defaults to COMPOSE_FILE,
+    /// or else compose.yaml, docker-compose.yml or docker-stack.yml in the current directory
     #[arg(
         short = 'c',
         long = "compose-file",
@@ -30,22 +31,22 @@ pub struct FileArgs {
         value_hint = ValueHint::FilePath
     )]
     files: Vec<PathBuf>,
-    /// Environment file to read instead of .env beside the first file
+    /// Environment file to read instead of the .env next to the first Compose file
     #[arg(long = "env-file", value_name = "FILE", value_hint = ValueHint::FilePath)]
     env_files: Vec<PathBuf>,
-    /// Folder that relative paths begin at; without it, that of the first file
+    /// Base directory for relative paths; defaults to the directory of the first Compose file
     #[arg(long, value_name = "FOLDER", value_hint = ValueHint::DirPath)]
     project_directory: Option<PathBuf>,
-    /// Profile whose services are to run, beside those of COMPOSE_PROFILES
+    /// Profile to enable, in addition to those in COMPOSE_PROFILES
     #[arg(long = "profile", value_name = "NAME")]
     profiles: Vec<String>,
-    /// Let include: name files outside the project's folder
+    /// Allow include: to reference files outside the project directory
     #[arg(long)]
     include_outside: bool,
-    /// Make the images of services that have build:, with this machine's Docker
+    /// Build the images of services that have build:, using the local Docker
     #[arg(long)]
     build: bool,
-    /// Treat warnings, such as a variable that is not set, as errors
+    /// Treat warnings, such as an unset variable, as errors
     #[arg(long)]
     strict: bool,
 }
@@ -57,15 +58,15 @@ pub struct CheckArgs {
     files: FileArgs,
     #[command(flatten)]
     output: FormatArgs,
-    /// Name of the stack, for the length of full names
+    /// Stack name, used to check the length of full object names
     stack: Option<String>,
 }
 
 impl FileArgs {
-    /// Loads the files and prints what is to be said about them to standard error.
+    /// Loads the files and prints their diagnostics to standard error.
     ///
     /// # Errors
-    /// When they cannot be deployed, or standard input cannot be read.
+    /// Fails if the files are invalid or standard input cannot be read.
     pub(crate) fn load(&self, stack: Option<String>) -> anyhow::Result<Loaded> {
         let outcome = self.outcome(stack)?;
         let report = match &outcome {
@@ -76,7 +77,7 @@ impl FileArgs {
         outcome.map_err(|_| invalid("the file cannot be deployed; nothing has changed"))
     }
 
-    /// What comes of the files, with --strict as it was asked for.
+    /// Loads the files without printing. With `--strict`, warnings become errors.
     fn outcome(&self, stack: Option<String>) -> anyhow::Result<Result<Loaded, Box<Report>>> {
         let outcome = compose::load(&self.options(stack)?);
         if !self.strict {
@@ -94,15 +95,16 @@ impl FileArgs {
         })
     }
 
-    /// Whether a file was named; without one, a default is looked for.
+    /// Returns whether any file was given with `-c`.
     pub(crate) fn is_any_named(&self) -> bool {
         !self.files.is_empty()
     }
 
-    /// For commands that also do without a file: what was said of one although none was named would be ignored.
+    /// Rejects the flags that only apply to Compose files. For commands that can run without a file and would
+    /// otherwise ignore them.
     ///
     /// # Errors
-    /// With the first such option.
+    /// Returns a usage error that names the first such flag.
     pub(crate) fn check_none_meant(&self) -> anyhow::Result<()> {
         let said = [
             ("--env-file", !self.env_files.is_empty()),
@@ -125,7 +127,7 @@ impl FileArgs {
         Ok(Options {
             files,
             project_dir: self.project_directory.clone(),
-            // Variables that are not text cannot stand in a file that is.
+            // Skip variables that are not valid UTF-8, because they cannot be interpolated into the file.
             env: std::env::vars_os()
                 .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
                 .collect(),
@@ -143,7 +145,7 @@ impl FileArgs {
     }
 }
 
-/// An option that says something of a file, where none was named.
+/// Returns the usage error for a flag that requires `-c`.
 pub(super) fn needs_file(option: &str) -> anyhow::Error {
     invalid(&format!("{option} is about a file: name one with -c"))
 }
@@ -177,10 +179,10 @@ fn style() -> Style {
     }
 }
 
-/// Says what holds for the files.
+/// Runs `stack check`: validates the files and prints the diagnostics.
 ///
 /// # Errors
-/// With [`Exit::Usage`] when they cannot be deployed.
+/// Fails with [`Exit::Usage`] if the files are invalid.
 pub(crate) fn check(args: &CheckArgs) -> anyhow::Result<Exit> {
     if args.output.format == Format::Table {
         let loaded = args.files.load(args.stack.clone())?;

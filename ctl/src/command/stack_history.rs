@@ -1,4 +1,5 @@
-//! `shoal stack history`, `inspect` and `rollback`: the numbered revisions of a stack.
+//! `shoal stack history`, `inspect` and `rollback`: list, display and restore the numbered revisions of a
+//! stack.
 
 use std::collections::BTreeMap;
 
@@ -22,37 +23,37 @@ use crate::wait::{Goal, WaitArgs};
 pub struct HistoryArgs {
     #[command(flatten)]
     print: PrintArgs,
-    /// The stack
+    /// Stack name
     stack: String,
 }
 
 /// Arguments of `stack inspect`.
 #[derive(Debug, Args)]
 pub struct InspectArgs {
-    /// Number of the revision; without it the newest
+    /// Revision to inspect; defaults to the latest
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     revision: u64,
     #[command(flatten)]
     shown: ShownArgs,
-    /// The stack
+    /// Stack name
     stack: String,
 }
 
 /// Arguments of `stack rollback`.
 #[derive(Debug, Args)]
 pub struct RollbackArgs {
-    /// Number of the revision to go back to; without it the newest before the current one that did not fail
+    /// Revision to roll back to; defaults to the most recent earlier revision that did not fail
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     to: u64,
-    /// Bring the settings back, too, as the file had them then: replicas, policies, labels, published ports
+    /// Also restore the settings from that revision's file: replicas, policies, labels and published ports
     #[arg(long)]
     settings: bool,
-    /// Only show what would be done
+    /// Only show the planned changes
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     wait: WaitArgs,
-    /// The stack
+    /// Stack name
     stack: String,
 }
 
@@ -135,7 +136,8 @@ async fn roll_back(session: &Session, args: RollbackArgs) -> anyhow::Result<Exit
     stack_outcome::follow(&mut cluster, &done, goals(&done), args.wait).await
 }
 
-/// What each service is waited for. That it goes back is what was asked for.
+/// Selects the wait goal for each service. A rollback is the requested result here, so it does not count as a
+/// failure.
 pub(super) fn goals(done: &StackDeployed) -> BTreeMap<String, Goal> {
     let services = done.changes.iter().filter(|change| change.kind == "service");
     let goal = |what: &str| match what {

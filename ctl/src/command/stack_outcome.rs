@@ -1,5 +1,8 @@
-//! How a deployment of a stack went, as the managers have it: told once its services were waited for, and in the lists.
-//! They decide; here it is waited for and put into words.
+//! Waits for the outcome of a stack deploy, and formats outcomes for `stack ls` and `stack history`.
+//!
+//! The managers decide the outcome and record it in the stack revision. The CLI first waits for the
+//! individual services, then combines that result with the recorded outcome to choose its message and exit
+//! code.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,13 +18,13 @@ use crate::exit::{self, Ends, Exit};
 use crate::render::escape;
 use crate::wait::{self, CrashLoop, Goal, WaitArgs};
 
-/// The managers see what was seen here within this time.
+/// How long to wait for the managers to record a failure that the CLI has already observed.
 const SEEN_WITHIN: Duration = Duration::from_secs(10);
 
-/// Waits for the services of a deployment, each with its goal, and says how it ended.
+/// Waits for each service of a deploy to reach its goal, and reports the outcome.
 ///
 /// # Errors
-/// With what went wrong, and the exit code that says how it ended.
+/// Returns the failure, with the exit code that matches the outcome.
 pub(super) async fn follow(
     cluster: &mut Cluster,
     deployed: &StackDeployed,
@@ -48,8 +51,8 @@ async fn outcome_of(
     settle(cluster, deployed, seen, wait).await
 }
 
-/// How a deployment has ended: told from what was `seen` of its services, and from what the managers say of the stack.
-/// Where that goes back as a whole, it is waited for.
+/// Combines `seen`, the result of waiting for the services, with the outcome that the managers recorded. If
+/// the whole stack is rolling back, waits for the rollback too.
 async fn settle(
     cluster: &mut Cluster,
     deployed: &StackDeployed,
@@ -58,7 +61,7 @@ async fn settle(
 ) -> anyhow::Result<Exit> {
     let exit = seen.as_ref().map_or_else(exit::of, |exit| *exit);
     let failed = matches!(exit, Exit::Failed | Exit::RolledBack | Exit::Refused);
-    // The managers keep restarting a task that crashes, so its deploy has no outcome.
+    // The managers keep restarting a crashing task, so its deploy never gets an outcome.
     let keeps_crashing = seen.as_ref().is_err_and(anyhow::Error::is::<CrashLoop>);
     if keeps_crashing || (!failed && exit != Exit::Done) {
         return seen;
@@ -68,9 +71,10 @@ async fn settle(
     loop {
         let stack = match cluster.stack(&deployed.id).await {
             Ok(stack) => stack,
-            // It goes on without a leader, who may be long in coming on a busy day; each call has waited for one already.
+            // The deploy survives a leader election, which can be slow under load. No delay is needed,
+            // because the call itself waited for a leader.
             Err(error) if exit::of(&error) == Exit::NoManager && began.elapsed() < timeout => continue,
-            // It is gone: what was seen of it says more.
+            // The stack is gone. The observed failure is more useful than this error.
             Err(_) if failed => return seen,
             Err(error) => return Err(error),
         };
@@ -98,9 +102,11 @@ async fn settle(
     }
 }
 
-/// The revisions, newest first, in which what a deployment changed is as it made it: its own, and later ones that were
-/// about other services and did not lead back behind it. What becomes of those is its outcome, too. One that changed
-/// nothing is asked about all that it names.
+/// Returns the revisions that carry this deploy's changes, newest first. Their outcomes count as the deploy's
+/// outcome.
+///
+/// These are the deploy's own revision, and later ones that leave its changed services untouched and are not
+/// rollbacks to before it. If the deploy changed no service, all of its services are compared.
 fn alike<'s>(stack: &'s Stack, deployed: &StackDeployed) -> Vec<&'s StackRevision> {
     let mut revisions = stack.revisions.iter();
     let Some(own) = revisions.find(|revision| revision.number == deployed.revision) else {
@@ -127,7 +133,8 @@ fn has_converged(revisions: &[&StackRevision]) -> bool {
     outcomes.any(|outcome| outcome.state == OutcomeState::Converged)
 }
 
-/// What the managers call converged has not failed: what was seen to be ill was so before.
+/// Downgrades an observed failure to a warning. The managers report the deploy as converged, so the failure
+/// predates it.
 fn excused(seen: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
     match seen {
         Err(error) if matches!(exit::of(&error), Exit::Failed | Exit::RolledBack) => {
@@ -140,7 +147,8 @@ fn excused(seen: anyhow::Result<Exit>) -> anyhow::Result<Exit> {
     }
 }
 
-/// Another deployment has changed the same since: how the services ended is its outcome, and not that of this one.
+/// Returns an error if a later deploy changed the same services. Their state is then the outcome of that
+/// deploy, not of this one.
 fn overtaken(stack: &Stack, number: u64, ours: &[&StackRevision]) -> Option<anyhow::Error> {
     let last = ours.first().map_or(number, |newest| newest.number);
     let newest = stack.revisions.last().filter(|newest| newest.number > last)?;
@@ -153,7 +161,7 @@ fn overtaken(stack: &Stack, number: u64, ours: &[&StackRevision]) -> Option<anyh
     Some(Ends::with(Exit::StalePlan, message))
 }
 
-/// The way back is waited for, too, as a deployment of its own: only then is it over.
+/// Waits for the stack's automatic rollback as if it were a deploy, and then returns the original failure.
 async fn gone_back(
     cluster: &mut Cluster,
     stack: &Stack,
@@ -181,7 +189,7 @@ async fn gone_back(
     Err(Ends::with(Exit::RolledBack, message))
 }
 
-/// Which service failed, and why; empty when none did.
+/// Formats the failed service and the reason. Returns an empty string if no service failed.
 pub(super) fn why(outcome: &Outcome) -> String {
     let failure = outcome.failure.as_ref();
     failure.map_or_else(String::new, |(service, why)| {
@@ -189,7 +197,8 @@ pub(super) fn why(outcome: &Outcome) -> String {
     })
 }
 
-/// How a revision went, in a word or two; one that another followed before it was through is `overtaken`.
+/// Returns a short status for a revision. It is `overtaken` if a newer revision was deployed before this one
+/// finished.
 pub(super) fn word(stack: &Stack, revision: &StackRevision) -> String {
     let newest = stack.revisions.last().map(|newest| newest.number);
     match &revision.outcome {
@@ -202,7 +211,7 @@ pub(super) fn word(stack: &Stack, revision: &StackRevision) -> String {
     }
 }
 
-/// Whether an operator rolled a service of the deploy back.
+/// Returns whether an operator rolled back one of the deploy's services.
 fn is_abandoned(outcome: &Outcome) -> bool {
     matches!(&outcome.failure, Some((_, Reason::Operator(text))) if text.starts_with(ROLLED_BACK_BY))
 }
@@ -219,7 +228,8 @@ mod tests {
         ServiceId::new(Timestamp::ZERO, number)
     }
 
-    /// A stack with services 1 and 2, and for each of its revisions what those run.
+    /// Builds a stack with services 1 and 2. Each entry is a stack revision: its author and the revision of
+    /// each service.
     fn stack(revisions: &[(&str, [u128; 2])]) -> Stack {
         let runs = |what: u128| RevisionId::new(Timestamp::ZERO, what);
         let revision = |(number, (by, services)): (u64, &(&str, [u128; 2]))| StackRevision {
@@ -242,7 +252,7 @@ mod tests {
         }
     }
 
-    /// A deployment as this revision, with what happened to services 1 and 2.
+    /// Builds the result of a deploy at `revision`, with the given actions for services 1 and 2.
     fn deployed(revision: u64, changes: [&str; 2]) -> StackDeployed {
         let change = |(number, what): (u128, &str)| StackChange {
             kind: "service".to_owned(),
@@ -277,14 +287,16 @@ mod tests {
             by_eve.starts_with("revision 2 of stack shop was overtaken by revision 4 (eve): "),
             "{by_eve}"
         );
-        // One that is repeated, while its update runs, asks for all that it names.
+        // A deploy that is repeated during its update changes no service, so all of its services are
+        // compared.
         assert!(told(&deployed(2, ["unchanged"; 2]), 3).is_some());
-        // What led back behind it took its settings along, if nothing else.
+        // A rollback to before the deploy overtakes it even with equal service revisions, because it may have
+        // reverted settings.
         let mut back = stack.clone();
         back.revisions.truncate(3);
         back.revisions[2].restores = Some(1);
         assert!(overtaken(&back, 2, &alike(&back, &first)).is_some());
-        // Its revision may be forgotten by now.
+        // The deploy's revision may have been pruned from the history.
         assert!(told(&deployed(0, ["updated"; 2]), 3).is_some());
     }
 

@@ -1,4 +1,4 @@
-//! `shoal stack pull`: images are on the nodes before a deployment needs them. Changes nothing else.
+//! `shoal stack pull`: pulls a stack's images onto the nodes ahead of a deploy, without changing the stack.
 
 use std::pin::pin;
 
@@ -22,13 +22,13 @@ pub struct PullArgs {
     files: FileArgs,
     #[command(flatten)]
     select: SelectArgs,
-    /// With -c: when to ask the registry for the digest behind a tag, as for `stack deploy`
+    /// With -c, when to resolve image tags to digests, as in `stack deploy`
     #[arg(long, visible_alias = "pull", value_name = "WHEN", requires = "files")]
     resolve_image: Option<Resolve>,
-    /// Use this workstation's credentials for the images' registries; the cluster does not keep them
+    /// Use this workstation's credentials for the images' registries; the cluster does not store them
     #[arg(long)]
     with_registry_auth: bool,
-    /// Name of the stack; with -c it may be left out, as for `stack deploy`
+    /// Stack name; optional with -c, as in `stack deploy`
     stack: Option<String>,
 }
 
@@ -94,7 +94,7 @@ pub(super) async fn run(session: &Session, args: PullArgs) -> anyhow::Result<Exi
     Ok(Exit::Done)
 }
 
-/// This workstation's credentials for the images that a stack runs.
+/// Loads this workstation's credentials for the images of a deployed stack.
 async fn of_what_runs(cluster: &mut Cluster, stack: &str) -> anyhow::Result<Vec<Credential>> {
     let name = cluster.stack(stack).await?.name;
     let rows = cluster.services(vec![format!("stack={name}")]).await?;

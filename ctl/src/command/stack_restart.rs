@@ -1,5 +1,5 @@
-//! `shoal stack restart`, `stop` and `start`: new tasks of the same content by the services' own rules for updates; or
-//! none for a while, and as many again as there were.
+//! `shoal stack restart`, `stop` and `start`. A restart replaces the tasks according to each service's update
+//! policy. A stop scales the services to zero, and a start restores their replica counts.
 
 use clap::Args;
 
@@ -16,9 +16,9 @@ use crate::wait::{self, WaitArgs};
 pub struct RestartArgs {
     #[command(flatten)]
     wait: WaitArgs,
-    /// The stack
+    /// Stack name
     stack: String,
-    /// Only these services of it, such as web or shop_web
+    /// Only these services of the stack, such as web or shop_web
     services: Vec<String>,
 }
 
@@ -39,9 +39,9 @@ async fn restart(session: &Session, args: RestartArgs) -> anyhow::Result<Exit> {
 pub struct StopArgs {
     #[command(flatten)]
     wait: WaitArgs,
-    /// The stack
+    /// Stack name
     stack: String,
-    /// Only these services of it, such as web or shop_web
+    /// Only these services of the stack, such as web or shop_web
     services: Vec<String>,
 }
 

@@ -1,5 +1,5 @@
-//! `shoal stack rm`: removes stacks and waits until containers, networks, secrets and configs are really gone, so that the
-//! same stack can be deployed again at once.
+//! `shoal stack rm`: removes stacks and waits until their containers, networks, secrets and configs are gone,
+//! so that the same stack can be redeployed immediately.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,18 +15,19 @@ use crate::exit::{self, Ends, Exit};
 use crate::session::Session;
 use crate::wait::{self, Goal, WaitArgs};
 
-/// Pause between two looks at what is left.
+/// Poll interval while waiting for the remaining objects.
 const PAUSE: Duration = Duration::from_millis(200);
-/// When networks, secrets or configs are left that long after the last task, somebody else uses them.
+/// If the set of remaining networks, secrets and configs is unchanged for this long, they are assumed to be
+/// in use outside the stack.
 const IN_USE_AFTER: Duration = Duration::from_secs(15);
 
 /// Arguments of `stack rm`.
 #[derive(Debug, Args)]
 pub struct RmArgs {
-    /// The stacks
+    /// Stack names
     #[arg(required = true)]
     stacks: Vec<String>,
-    /// Remove the volumes that the stacks made, too, with their data; it is asked before
+    /// Also remove the volumes that the stacks created, with their data; prompts for confirmation
     #[arg(short, long, conflicts_with = "detach")]
     volumes: bool,
     #[command(flatten)]
@@ -38,7 +39,7 @@ pub struct RmArgs {
 /// Removes stacks.
 ///
 /// # Errors
-/// When one is not there, or something of it stays.
+/// Fails if a stack does not exist or some of its objects remain.
 pub(crate) async fn run(session: &Session, args: RmArgs) -> anyhow::Result<Exit> {
     args.wait.carry_out(remove(session, args)).await
 }
@@ -82,16 +83,16 @@ async fn remove(session: &Session, args: RmArgs) -> anyhow::Result<Exit> {
     result
 }
 
-/// A stack that is to go.
+/// A stack to remove.
 struct Going {
     name: String,
-    /// None: it was removed before, and something of it is left.
+    /// `None` if the stack was already removed and some of its objects remain.
     id: Option<String>,
-    /// Ids of its services.
+    /// The IDs of its services.
     services: Vec<String>,
 }
 
-/// The stack that is meant. One that was removed is known by its name alone, to what is left of it.
+/// Looks up a stack. An already removed stack is found through the remaining objects that carry its name.
 async fn find(cluster: &mut Cluster, stack: &str) -> anyhow::Result<Going> {
     let (name, unknown) = match cluster.stack(stack).await {
         Ok(found) if found.removed_at.is_none() => {
@@ -102,7 +103,7 @@ async fn find(cluster: &mut Cluster, stack: &str) -> anyhow::Result<Going> {
                 services: rows.iter().map(|row| row.service.id.to_string()).collect(),
             });
         }
-        // It was named by its id.
+        // A removed stack can still be looked up by ID.
         Ok(found) => (found.name, None),
         Err(error) if exit::of(&error) == Exit::Refused => (stack.to_owned(), Some(error)),
         Err(error) => return Err(error),
@@ -127,11 +128,11 @@ fn of_stack(name: &str) -> Vec<String> {
     vec![format!("stack={name}")]
 }
 
-/// The volumes of those stacks that are there.
+/// Finds the volumes of the stacks, skipping stacks that do not exist.
 async fn look_at_volumes(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Result<StackVolumes> {
     let (mut names, mut services) = (Vec::new(), Vec::new());
     for stack in stacks {
-        // What is not there is told when its turn comes.
+        // The removal loop reports a missing stack later.
         if let Ok(found) = find(cluster, stack).await {
             services.extend(found.services);
             names.push(found.name);
@@ -140,7 +141,8 @@ async fn look_at_volumes(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Re
     StackVolumes::find(cluster, &names, &services).await
 }
 
-/// Until networks, secrets and configs are gone, too: they go after the last task that uses them.
+/// Waits until the stacks' networks, secrets and configs are gone. They are deleted after the last task that
+/// uses them.
 async fn until_gone(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Result<()> {
     let mut awaited = Vec::new();
     for stack in stacks {
@@ -183,7 +185,7 @@ async fn look(cluster: &mut Cluster, stacks: &[String]) -> anyhow::Result<Vec<St
     Ok(all)
 }
 
-/// Networks, secrets and configs of a stack.
+/// Lists the remaining networks, secrets and configs of a stack.
 async fn left(cluster: &mut Cluster, stack: &str) -> anyhow::Result<Vec<String>> {
     let networks = cluster.networks(of_stack(stack)).await?.into_iter();
     let mut left: Vec<String> = networks

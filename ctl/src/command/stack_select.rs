@@ -1,5 +1,5 @@
-//! What a deployment takes of a file: only some services, and other numbers of replicas than the file says; and which
-//! services of a comparison are looked at. Pure.
+//! The `--only` and `--scale` flags, which restrict a deploy or diff to some services and override replica
+//! counts.
 
 use std::collections::BTreeSet;
 
@@ -13,27 +13,28 @@ use crate::compose::Converted;
 use crate::exit::{Ends, Exit};
 use crate::plan::Change;
 
-/// Options of `stack deploy` and `stack diff` that go before the file.
+/// Flags of `stack deploy`, `diff` and `pull` that override the Compose file.
 #[derive(Debug, Clone, Default, Args)]
 pub struct SelectArgs {
-    /// Only this service of the file, and the networks, secrets and configs that it uses; the others stay as they are
+    /// Only this service and the networks, secrets and configs it uses; other services are left unchanged
+    /// (repeatable)
     #[arg(long, value_name = "SERVICE")]
     only: Vec<String>,
-    /// So many replicas of a service, as if the file said so
+    /// Override the replica count of a service in the file (repeatable)
     #[arg(long, value_name = "SERVICE=N")]
     scale: Vec<String>,
 }
 
 impl SelectArgs {
-    /// Whether services are left out on purpose.
+    /// Returns whether `--only` was given.
     pub(super) fn is_partial(&self) -> bool {
         !self.only.is_empty()
     }
 
-    /// Applies them to what the file became.
+    /// Applies the flags to a converted stack.
     ///
     /// # Errors
-    /// When a service is not in the file, or has no number of replicas.
+    /// Fails if a service is not in the file, or if a scaled service is not replicated.
     pub(super) fn apply(&self, converted: &mut Converted) -> anyhow::Result<()> {
         for scale in &self.scale {
             set_replicas(&mut converted.spec, scale)?;
@@ -44,10 +45,10 @@ impl SelectArgs {
         Ok(())
     }
 
-    /// Takes what lies between two revisions of a stack, where there is no file.
+    /// Applies `--only` to a diff between two revisions.
     ///
     /// # Errors
-    /// When neither has such a service, or when other numbers of replicas are given.
+    /// Fails if neither revision has a selected service, or if `--scale` was given.
     pub(super) fn of_revisions(&self, stack: &str, mut changes: Vec<Change>) -> anyhow::Result<Vec<Change>> {
         if !self.scale.is_empty() {
             return Err(needs_file("--scale"));
@@ -67,10 +68,10 @@ impl SelectArgs {
         Ok(changes)
     }
 
-    /// Refuses them where all that runs is taken, and no file.
+    /// Rejects both flags, for a command that operates on the deployed stack without a file.
     ///
     /// # Errors
-    /// With the first that was given.
+    /// Returns a usage error that names the first flag given.
     pub(super) fn check_none(&self) -> anyhow::Result<()> {
         match (self.only.is_empty(), self.scale.is_empty()) {
             (false, _) => Err(needs_file("--only")),
@@ -80,13 +81,13 @@ impl SelectArgs {
     }
 }
 
-/// Whether a service is called so, with its stack's name or without.
+/// Returns whether `wanted` is the service's name, with or without the stack prefix.
 fn is_meant(wanted: &str, stack: &str, name: &str) -> bool {
     let short = name.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
     name == wanted || short == Some(wanted)
 }
 
-/// A service by its name in the file or its full name.
+/// Returns the index of a service, given its short or full name.
 fn find(spec: &StackSpec, wanted: &str) -> anyhow::Result<usize> {
     let is = |service: &ServiceSpec| is_meant(wanted, &spec.name, &service.name);
     spec.services.iter().position(is).ok_or_else(|| {

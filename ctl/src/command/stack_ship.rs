@@ -1,4 +1,5 @@
-//! Images that were built here and that no registry has: every node that could run their services is sent them.
+//! `stack deploy --ship`: uploads locally built images directly to every node that could run them, without a
+//! registry.
 
 use std::collections::BTreeSet;
 
@@ -16,10 +17,10 @@ use super::warn;
 use crate::client::Cluster;
 use crate::exit::{Ends, Exit};
 
-/// Sends each image of the services that were built to the nodes that may run them.
+/// Uploads the image of each service in `built` to the ready nodes that could run it.
 ///
 /// # Errors
-/// When a node does not take one; nothing has changed in the cluster's services then.
+/// Fails if no ready node is eligible or an upload fails. The cluster's services are then unchanged.
 pub(super) async fn ship(
     cluster: &mut Cluster,
     docker: &Docker,
@@ -54,7 +55,7 @@ pub(super) async fn ship(
     Ok(())
 }
 
-/// Whether tasks that ask for this may ever be on a node, whatever runs there.
+/// Returns whether a node is eligible under `placement`, regardless of its current load.
 fn may_run(placement: &Placement, node: &Node) -> bool {
     let holds = |text: &String| constraint::parse(text).is_ok_and(|constraint| constraint.holds(node));
     let Some(known) = &node.status.description else {
@@ -69,7 +70,7 @@ fn may_run(placement: &Placement, node: &Node) -> bool {
 async fn send(cluster: &mut Cluster, docker: &Docker, image: &str, node: &Node) -> anyhow::Result<()> {
     let name = node.name();
     anstream::eprintln!("sending {image} to {name}");
-    // It ends with this function, also where the node wants no more of it.
+    // The child is killed on drop, so it also ends if the node stops the upload early.
     let mut saving = docker.save(image)?;
     let archive = saving.stdout.take().context("standard output is piped")?;
     let sent = cluster.send_image(image, &node.id.text(), pieces(archive)).await;
@@ -80,7 +81,7 @@ async fn send(cluster: &mut Cluster, docker: &Docker, image: &str, node: &Node) 
     }
 }
 
-/// Why an image can be sent nowhere.
+/// Formats the error for an image that no ready node can run.
 fn no_node(image: &str, placement: &Placement) -> String {
     let platforms = placement.platforms.iter();
     let platforms: Vec<String> = platforms.map(|one| format!("{}/{}", one.os, one.arch)).collect();
@@ -93,7 +94,8 @@ fn no_node(image: &str, placement: &Placement) -> String {
     )
 }
 
-/// What `docker save` writes, piece by piece. An archive that ends early is refused by the node's Engine.
+/// Streams the output of `docker save` in chunks. A read error ends the stream, and the node's Engine rejects
+/// the truncated archive.
 fn pieces(archive: ChildStdout) -> impl Stream<Item = Vec<u8>> + Send + 'static {
     futures::stream::unfold(archive, async |mut archive| {
         let mut piece = vec![0; PIECE_BYTES_MAX];

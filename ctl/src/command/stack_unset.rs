@@ -1,4 +1,5 @@
-//! Refuses a deploy in which an unset variable would blank a value of a running service, as when the `.env` file is missing.
+//! Rejects a deploy in which an unset variable would blank a value of a running service, for example because
+//! the `.env` file is missing.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +11,10 @@ use crate::compose::Loaded;
 use crate::compose::unset::UnsetUse;
 use crate::exit::{Ends, Exit};
 
-/// Blanked values that the error names.
+/// Maximum number of blanked values listed in the error.
 const NAMED_MAX: usize = 10;
 
-/// Refuses a config whose `content` would become shorter than the deployed one.
+/// Rejects a config if an unset variable makes its `content` shorter than the deployed version.
 pub(super) async fn check_configs(loaded: &Loaded, cluster: &mut Cluster) -> anyhow::Result<()> {
     if loaded.unset_in_configs.is_empty() {
         return Ok(());
@@ -32,7 +33,8 @@ pub(super) async fn check_configs(loaded: &Loaded, cluster: &mut Cluster) -> any
     refuse(loaded.unset_in_configs.iter().filter_map(describe))
 }
 
-/// `wanted` are the services of the file, and `running` the current specs by name.
+/// Rejects the deploy if an unset variable blanks a value of a running service. `wanted` holds the services
+/// of the file, and `running` the current specs by name.
 pub(super) fn check(
     loaded: &Loaded,
     wanted: &[ServiceSpec],
@@ -69,13 +71,14 @@ fn refuse(blanked: impl Iterator<Item = String>) -> anyhow::Result<()> {
 fn is_blanked(used: &UnsetUse, wanted: &ServiceSpec, running: &ServiceSpec) -> bool {
     let (new, old) = (part(&used.key, wanted), part(&used.key, running));
     match (new, old) {
-        // A value that was a number falls back to its default.
+        // A blanked number falls back to its default, so any difference counts.
         (new @ Value::Number(_), old) => new != old,
         (new, old) => text_len(&new) < text_len(&old),
     }
 }
 
-/// The part of a spec that a Compose key sets. Null for a key whose loss does no harm or is refused anyway.
+/// Returns the part of a spec that a Compose key sets. Returns null for keys where a blank is harmless or
+/// already rejected elsewhere.
 fn part(key: &str, spec: &ServiceSpec) -> Value {
     let (template, container) = (&spec.template, &spec.template.container);
     if let Some(name) = key.strip_prefix("environment.") {
@@ -116,7 +119,7 @@ fn part(key: &str, spec: &ServiceSpec) -> Value {
     }
 }
 
-/// The length of all texts in a value.
+/// Returns the total length of all strings in a JSON value.
 fn text_len(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len(),

@@ -1,4 +1,5 @@
-//! What becomes of a stack's volumes when it is removed: they stay and are told, or go when that was said and confirmed.
+//! Volume handling for `stack rm`. Volumes are kept and listed by default, and deleted with `--volumes` after
+//! confirmation.
 
 use super::volume::tell_silent;
 use super::warn;
@@ -9,14 +10,15 @@ use crate::exit::{Ends, Exit};
 /// The volumes of stacks that are about to be removed.
 #[derive(Debug, Default)]
 pub(super) struct StackVolumes {
-    /// Made by one of the stacks: only these go with it.
+    /// Volumes that the stacks created. Only these may be deleted.
     own: Vec<VolumeRow>,
-    /// Used by it, and made by somebody else: `external` in its file.
+    /// Volumes that the stacks use but did not create (`external` in the Compose file).
     others: Vec<VolumeRow>,
 }
 
 impl StackVolumes {
-    /// Looks before the stacks go: afterwards nobody knows whose they were.
+    /// Finds the stacks' volumes. Must run before the stacks are removed, because ownership cannot be
+    /// determined afterwards.
     pub(super) async fn find(
         cluster: &mut Cluster,
         stacks: &[String],
@@ -41,7 +43,7 @@ impl StackVolumes {
         all
     }
 
-    /// What will be gone; nothing where there is no data.
+    /// Returns the confirmation prompt that lists the volumes to delete, or `None` if there are none.
     pub(super) fn will(&self) -> Option<String> {
         let names = named(&self.own);
         (!names.is_empty()).then(|| {
@@ -52,7 +54,7 @@ impl StackVolumes {
         })
     }
 
-    /// Says which stay where.
+    /// Prints the volumes that are kept, which are all except `going`, with their nodes.
     pub(super) fn tell_kept(&self, going: &[VolumeRow]) {
         let stays = |row: &&VolumeRow| {
             !going
@@ -72,12 +74,12 @@ impl StackVolumes {
         }
     }
 
-    /// Those that go with their stack.
+    /// Returns the volumes that the stacks created.
     pub(super) fn own(&self) -> &[VolumeRow] {
         &self.own
     }
 
-    /// Removes the stacks' own ones, all that can be.
+    /// Removes the volumes that the stacks created, continuing after failures.
     pub(super) async fn remove(&self, cluster: &mut Cluster) -> anyhow::Result<()> {
         let mut failed = Vec::new();
         for row in &self.own {
