@@ -1,5 +1,5 @@
-//! What our networks need of a kernel and some are built without: looked for at the start, each named with what goes on
-//! without it. How a kernel is asked is its own matter.
+//! Detects missing kernel features that cluster networking needs. The check runs at startup and repeats while
+//! any feature is missing. Each is reported with its remedy and its impact.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,44 +11,45 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::kernel::Kernel;
 
-/// While anything is missing it is looked for so often: a module may be loaded at any time.
+/// Interval between checks while a feature is missing. A kernel module can be loaded at any time.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// Our table is there as a whole or not at all.
+/// Impact of any missing nftables feature. The table is applied atomically, so all of its rules are lost.
 const WITHOUT_RULES: &str = "names, virtual IPs, published ports and the way out do not work, and networks are not \
      kept apart; tasks run, and those of one node reach each other by address";
 
-/// Something that a kernel may lack.
+/// An optional kernel feature that cluster networking uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Feature {
-    /// The tunnel between the nodes.
+    /// VXLAN, for the tunnel between nodes.
     Vxlan,
-    /// Rules for packets at all.
+    /// Basic nftables support.
     Nftables,
-    /// Rules that change addresses.
+    /// NAT chains in nftables.
     Translation,
-    /// Rules that mark connections.
+    /// Conntrack marks in nftables.
     Marks,
-    /// Rules that ask whose an address is.
+    /// `fib` address lookups in nftables.
     Lookups,
-    /// Rules that choose a task by chance.
+    /// `numgen` maps in nftables, used to pick a task at random.
     Chance,
-    /// Routes that depend on marks.
+    /// Policy routing by packet mark.
     PolicyRouting,
-    /// Rules for what bridges pass on by themselves.
+    /// The nftables `bridge` family, used to isolate bridge ports.
     Fence,
-    /// The kernel's WireGuard, and what the program that takes its place needs.
+    /// Kernel WireGuard, or a TUN device for userspace WireGuard.
     Sealing,
 }
 
 impl Feature {
-    /// Whether every node needs it. Of the others, whoever uses what they are for hears more.
+    /// Returns whether every node needs this feature. The others are reported in more detail where they are
+    /// used.
     #[must_use]
     pub const fn is_needed(self) -> bool {
         !matches!(self, Self::Fence | Self::Sealing)
     }
 
-    /// What it is, with what brings it.
+    /// Returns the feature's name and how to enable it.
     const fn name(self) -> &'static str {
         match self {
             Self::Vxlan => "vxlan (modprobe vxlan)",
@@ -65,7 +66,7 @@ impl Feature {
         }
     }
 
-    /// What is lost without, and what is not.
+    /// Describes the impact of running without this feature.
     const fn without(self) -> &'static str {
         match self {
             Self::Vxlan => {
@@ -89,16 +90,16 @@ impl fmt::Display for Feature {
     }
 }
 
-/// What this node's kernel lacks, for as long as this is kept.
+/// Monitors the kernel for missing features until it is dropped.
 #[derive(Debug)]
 pub struct Lacking {
-    /// All of it, and the changes of that.
+    /// The features that are currently missing.
     pub found: watch::Receiver<BTreeSet<Feature>>,
     _looking: AbortOnDropHandle<()>,
 }
 
 impl Lacking {
-    /// Begins to look. Needs a tokio runtime.
+    /// Starts the checks in the background. Requires a tokio runtime.
     #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>) -> Self {
         Self::start_at_pace(kernel, AGAIN)
@@ -112,13 +113,13 @@ impl Lacking {
         }
     }
 
-    /// What every node needs, in words.
+    /// Returns a message for each missing required feature.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
         self.told(Feature::is_needed)
     }
 
-    /// What only some need, in words.
+    /// Returns a message for each missing optional feature.
     #[must_use]
     pub fn rest(&self) -> Vec<String> {
         self.told(|feature| !feature.is_needed())
@@ -144,7 +145,7 @@ async fn look(kernel: Arc<dyn Kernel>, told: watch::Sender<BTreeSet<Feature>>, a
             differs
         });
         if is_whole {
-            // Who waits for a change must not take the end of this for one.
+            // Keep the sender alive, so that receivers do not mistake a closed channel for a change.
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(again).await;

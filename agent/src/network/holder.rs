@@ -1,13 +1,15 @@
-//! Who holds a port of this host, for a message that can be acted on. A best effort: what `/proc` does not show is not named.
+//! Finds the process that holds a port, for use in error messages. Best effort: only processes visible in
+//! `/proc` are found.
 
 use std::fs;
 
 use shoal_proto::service::Protocol;
 
-/// Holds a port that the Engine publishes.
+/// Name of the process that holds ports published by the Engine.
 const ENGINE_PROXY: &str = "docker-proxy";
 
-/// `process nginx (pid 123)`, or that it is not known.
+/// Describes the process that holds a port, such as `process nginx (pid 123)`, or returns a placeholder if it
+/// is unknown.
 #[must_use]
 pub fn holder(protocol: Protocol, port: u16) -> String {
     let inodes = inodes(protocol, port);
@@ -15,7 +17,7 @@ pub fn holder(protocol: Protocol, port: u16) -> String {
     found.unwrap_or_else(|| "a process that could not be named".to_owned())
 }
 
-/// Sockets bound to the port, as `/proc/net` lists them.
+/// Returns the inodes of the sockets bound to the port, from `/proc/net`.
 fn inodes(protocol: Protocol, port: u16) -> Vec<String> {
     let files = match protocol {
         Protocol::Udp => ["/proc/net/udp", "/proc/net/udp6"],

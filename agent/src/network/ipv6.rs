@@ -1,5 +1,5 @@
-//! Whether this host has IPv6: where it has none, its tasks have IPv4 addresses alone, and the node says so.
-//! Who turned it off had a reason; it is never turned on from here.
+//! Detects whether the host has IPv6. Without it, tasks get only IPv4 addresses and the node reports the
+//! limitation. The agent respects the administrator's choice and never enables IPv6 on the host.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -11,29 +11,29 @@ use shoal_proto::node::ADDRESSES_MAX;
 use super::ours::DEVICE_PREFIX;
 use super::view::View;
 
-/// The setting by which hosts are kept from IPv6; missing where the kernel has none.
+/// The sysctl that disables IPv6. It is absent if the kernel has no IPv6.
 const SETTING: &str = "/proc/sys/net/ipv6/conf/all/disable_ipv6";
 
-/// The host's IPv6 addresses, a line for each.
+/// Lists the host's IPv6 addresses, one per line.
 const ADDRESSES: &str = "/proc/net/if_inet6";
 
-/// Their scope in those lines: everywhere, not one link or this host.
+/// Global scope in `/proc/net/if_inet6`.
 const EVERYWHERE: &str = "00";
 
-/// IPv6 on this host.
+/// IPv6 availability on this host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Ipv6 {
-    /// It is there.
+    /// IPv6 is enabled.
     #[default]
     There,
-    /// Somebody turned it off.
+    /// IPv6 is disabled by sysctl.
     Off,
-    /// The kernel was built or started without it.
+    /// The kernel was built or booted without IPv6.
     Missing,
 }
 
 impl Ipv6 {
-    /// As it is now.
+    /// Reads the current state from the host.
     #[must_use]
     pub fn of_host() -> Self {
         Self::parse(fs::read_to_string(SETTING).ok().as_deref())
@@ -47,14 +47,15 @@ impl Ipv6 {
         }
     }
 
-    /// The host's own addresses, from which its programs call; none where there is no IPv6.
+    /// Returns the host's global addresses, which its processes use as source addresses, or `None` without
+    /// IPv6.
     #[must_use]
     pub fn addresses(self) -> Option<BTreeSet<Ipv6Addr>> {
         let read = || addresses(&fs::read_to_string(ADDRESSES).unwrap_or_default());
         (self == Self::There).then(read)
     }
 
-    /// What a node carries of a view: all of it, or all but its IPv6 addresses.
+    /// Removes the IPv6 prefixes from a view if the host has no IPv6.
     #[must_use]
     pub fn carried(self, mut view: View) -> View {
         if self != Self::There {
@@ -66,15 +67,15 @@ impl Ipv6 {
         view
     }
 
-    /// What a host without it can do all the same; none where it is there.
+    /// Returns a message that describes the limitation, or `None` if the host has IPv6.
     #[must_use]
     pub fn lack(self) -> Option<String> {
         (self != Self::There)
             .then(|| format!("{self}: networks with IPv6 have IPv4 alone here; all else works"))
     }
 
-    /// What is missing on this node, if anything that somebody asked for is. The cluster's own network has IPv6 where
-    /// that is to be had.
+    /// Returns a message if the host has no IPv6 but is part of a network that was created with it. The
+    /// ingress network is exempt, because it uses IPv6 only where available.
     #[must_use]
     pub fn problem(self, view: &View) -> Option<String> {
         let asked = view.networks.iter().filter(|(id, network)| {
@@ -104,7 +105,8 @@ impl fmt::Display for Ipv6 {
     }
 }
 
-/// Lines of address, index, length, scope, flags and name of the device, the first ones in hexadecimal.
+/// Parses `/proc/net/if_inet6`. Its columns are address, index, prefix length, scope and flags in
+/// hexadecimal, then the device name.
 fn addresses(lines: &str) -> BTreeSet<Ipv6Addr> {
     let all = lines.lines().filter_map(|line| {
         let mut words = line.split_ascii_whitespace();

@@ -1,6 +1,22 @@
-//! Keeps this node's kernel as the newest view says: looks at it, carries out what is missing, and looks again when
-//! something of ours was touched. It remembers what it did, because looking at all of it takes long.
-//! What a view asks for is decided in `desired`.
+//! Network reconciler. Keeps the kernel's tunnels, routes, sysctls and nftables tables in line with the
+//! latest view.
+//!
+//! A pass runs when the view changes, when the kernel reports a change to a managed object, and periodically.
+//! Each pass:
+//!
+//! 1. Reserves the published ports on the host.
+//! 2. Refreshes the cached kernel state if needed.
+//! 3. Computes the desired state with `desired`, and applies the difference.
+//! 4. Deletes the conntrack entries that point to removed tasks.
+//! 5. Publishes its status.
+//!
+//! A full read of the kernel is slow, so the reconciler caches the state and updates the cache with each
+//! operation it applies. A link event triggers a cheap read of devices and sysctls. Any other event that the
+//! cache does not explain triggers a full read, which is rate-limited. A failed pass discards the cache and
+//! is retried with exponential backoff.
+//!
+//! Operations that are needed although the desired state has not changed are repairs, and are reported to the
+//! operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -22,16 +38,16 @@ use super::model::{Desired, Found, Op};
 use super::ports::Ports;
 use super::view::View;
 
-/// How often the kernel is looked at and asked again.
+/// Timing of the reconciler's reads and retries.
 #[derive(Debug, Clone, Copy)]
 pub struct Pace {
-    /// Longest time between two looks at everything.
+    /// Maximum time between two full reads of the kernel.
     pub look_ms: u64,
-    /// Least time between two such looks, whatever is told.
+    /// Minimum time between two full reads, however many events arrive.
     pub pause_ms: u64,
-    /// Wait after a step that was refused; doubled with each further one.
+    /// Initial retry delay after a failed pass. It doubles with each consecutive failure.
     pub retry_ms: u64,
-    /// Longest such wait.
+    /// Maximum retry delay.
     pub retry_max_ms: u64,
 }
 
@@ -46,61 +62,61 @@ impl Default for Pace {
     }
 }
 
-/// Longest wait until no connection is led to a task any more.
+/// Maximum wait for a task to be removed from load balancing.
 const ASIDE_MAX_MS: u64 = 5_000;
-/// Longest time a task that is to stop may finish its connections from outside, and time between two looks at them.
+/// Maximum wait for a stopping task's external connections to finish, followed by the polling interval.
 const DRAIN_MAX_MS: u64 = 2_000;
 const DRAIN_LOOK_MS: u64 = 50;
-/// Longest wait until a bridge is set up.
+/// Maximum wait for the reconciler to set up a bridge, tunnel or port.
 const SETUP_MAX_MS: u64 = 3_000;
-/// Sights taken in before the next round.
+/// Maximum number of kernel events handled before the next pass.
 const SIGHTS_MAX: usize = 1_024;
 
-/// What the node should be.
+/// The state that the reconciler works towards.
 #[derive(Debug, Clone, Default)]
 pub enum Wish {
-    /// Nothing is known yet: all stays as it is.
+    /// No view has arrived yet, so the kernel is left unchanged.
     #[default]
     Unknown,
-    /// A part of this cluster.
+    /// Apply this view.
     Keep {
-        /// What it is told, and knows better itself.
+        /// The manager's view, corrected with the local state of tasks.
         view: Arc<View>,
-        /// The set of assignments that it is from.
+        /// Index of the assignment set that the view belongs to.
         index: u64,
     },
-    /// Without a trace of a cluster.
+    /// Remove all cluster state from the kernel.
     Clear,
 }
 
-/// How far the kernel is.
+/// Progress and problems of the reconciler.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Kept {
-    /// The newest set that the kernel holds whole.
+    /// Index of the latest assignment set that is fully applied.
     pub applied: u64,
-    /// The set whose ports were last asked for.
+    /// Index of the latest assignment set for which port reservation was attempted.
     pub held: u64,
-    /// What could not be done.
+    /// Errors from the last pass.
     pub problems: Vec<String>,
-    /// What others took away lately and was put back, the newest last.
+    /// Recent repairs of objects that another program removed, oldest first.
     pub mended: Vec<Mended>,
     /// Set while a repair keeps repeating without effect. The network may work regardless, so `applied` still advances.
     pub unsettled: Option<String>,
-    /// Ports that are not to be had, by service.
+    /// The reason why a published port is unavailable, by service.
     pub ports: BTreeMap<ServiceId, String>,
-    /// Tasks of this node that connections may be led to.
+    /// Local tasks that may still receive new connections.
     pub open: BTreeSet<TaskId>,
-    /// Bridges of ours that are set up.
+    /// Managed bridges that are configured.
     pub bridges: BTreeSet<String>,
-    /// Largest packet that fits through the tunnel, in bytes; 0 while that is not known.
+    /// MTU of the plain tunnel, or 0 while it is unknown.
     pub mtu: u32,
-    /// The same of the sealed tunnel; 0 while there is none.
+    /// MTU of the encrypted tunnel, or 0 if that tunnel does not exist.
     pub sealed_mtu: u32,
-    /// Nothing of ours is left.
+    /// Whether all managed state has been removed from the kernel.
     pub cleared: bool,
 }
 
-/// Speaks to the keeper, which ends with the last of these. Cheap to clone.
+/// Handle to the network reconciler, which stops when the last handle is dropped. Cheap to clone.
 #[derive(Clone)]
 pub struct Keeper {
     kernel: Arc<dyn Kernel>,
@@ -109,7 +125,7 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Starts to keep a kernel.
+    /// Spawns the reconciler.
     #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>, pace: Pace) -> (Self, JoinHandle<()>) {
         let (wishes, wishes_seen) = watch::channel(Wish::default());
@@ -137,18 +153,18 @@ impl Keeper {
         (keeper, tokio::spawn(work.run()))
     }
 
-    /// Says what the node should be from now on.
+    /// Sets the target state.
     pub fn wish(&self, wish: Wish) {
         self.wishes.send_replace(wish);
     }
 
-    /// How far the kernel is, and the changes of that.
+    /// Subscribes to the reconciler's status.
     #[must_use]
     pub fn kept(&self) -> watch::Receiver<Kept> {
         self.kept.clone()
     }
 
-    /// Why a port of the service is not to be had on this node; none while all are.
+    /// Returns the reason why a published port of the service is unavailable on this node, if one is.
     pub async fn port_problem(&self, service: ServiceId) -> Option<String> {
         let wished = match &*self.wishes.borrow() {
             Wish::Keep { index, .. } => *index,
@@ -158,19 +174,18 @@ impl Keeper {
         kept.ports.get(&service).cloned()
     }
 
-    /// The largest packet of the cluster's networks, in bytes, as soon as it is known; none when that lasts too long, or
-    /// while nothing is to be kept.
+    /// Waits for the MTU of the cluster networks. Returns `None` on timeout, or if there is no view to apply.
     pub async fn mtu(&self) -> Option<u32> {
         let known = self.until(|kept| kept.mtu > 0).await;
         known.map(|kept| kept.mtu)
     }
 
-    /// Waits until this node sends what is encrypted; whether it does.
+    /// Waits for the encrypted tunnel and returns whether it exists.
     pub async fn seals(&self) -> bool {
         self.until(|kept| kept.sealed_mtu > 0).await.is_some()
     }
 
-    /// Waits until bridges of these names are set up, so that their tasks find the network as it should be.
+    /// Waits until these bridges are configured, so that their tasks start with a working network.
     pub async fn carries(&self, bridges: &BTreeSet<String>) {
         let there = self.until(|kept| kept.bridges.is_superset(bridges)).await;
         if there.is_none() && self.keeps() {
@@ -182,7 +197,8 @@ impl Keeper {
         matches!(*self.wishes.borrow(), Wish::Keep { .. })
     }
 
-    /// What is kept, once that holds; none after a while, and at once while nothing is to be kept.
+    /// Waits for a status that satisfies the predicate. Returns `None` on timeout, or immediately if there is
+    /// no view to apply.
     async fn until(&self, holds: impl FnMut(&Kept) -> bool) -> Option<Kept> {
         if !self.keeps() {
             return None;
@@ -192,12 +208,12 @@ impl Keeper {
         Some(waited.await.ok()?.ok()?.clone())
     }
 
-    /// Waits until no connection is led to the task any more, at most five seconds, and then until those from outside
-    /// that it has have ended, at most two.
+    /// Drains a task before it is stopped. Waits up to five seconds for its removal from load balancing, then
+    /// up to two seconds for its external connections to close.
     pub async fn is_aside(&self, task: TaskId) {
         let mut kept = self.kept.clone();
         let aside = kept.wait_for(|kept| !kept.open.contains(&task));
-        // A kernel that does not obey must not keep a task running.
+        // A failing kernel update must not keep the task running.
         let most = Duration::from_millis(ASIDE_MAX_MS);
         let waited = tokio::time::timeout(most, aside).await.is_ok();
         if !waited {
@@ -206,7 +222,7 @@ impl Keeper {
         let Some(led) = self.led_to(task) else {
             return;
         };
-        // Whoever holds on longer is cut off by the stop.
+        // Connections that outlast the timeout are cut when the task stops.
         let drained = async {
             while self
                 .kernel
@@ -221,7 +237,8 @@ impl Keeper {
         tokio::time::timeout(most, drained).await.ok();
     }
 
-    /// The connections of a task that published ports led to it; none where it has no address.
+    /// Returns the conntrack filter for the task's published-port connections, or `None` if the task has no
+    /// address.
     fn led_to(&self, task: TaskId) -> Option<Led> {
         let wish = self.wishes.borrow();
         let Wish::Keep { view, .. } = &*wish else {
@@ -231,7 +248,7 @@ impl Keeper {
     }
 }
 
-/// What has to be looked at.
+/// How much kernel state the next pass must read, in ascending order of cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Due {
     Nothing,
@@ -244,11 +261,11 @@ struct Work {
     wishes: watch::Receiver<Wish>,
     kept: watch::Sender<Kept>,
     ports: Ports,
-    /// What the kernel holds, as far as it is known.
+    /// Cached kernel state. `None` forces a full read.
     found: Option<Found>,
-    /// The view that was carried out last.
+    /// The last view that was applied.
     before: Option<View>,
-    /// What it asked for.
+    /// The desired state of that view.
     in_force: Option<Desired>,
     mended: Vec<Mended>,
     ineffective: IneffectiveRepairs,
@@ -290,7 +307,8 @@ impl Work {
         }
     }
 
-    /// Acknowledges new assignments without a round if their view is already applied. A round takes time for every peer.
+    /// Acknowledges new assignments without a pass if their view is already applied. The cost of a pass grows
+    /// with the number of peers.
     fn acknowledge_if_unchanged(&self, applied: Option<&Arc<View>>) -> bool {
         let Wish::Keep { view, index } = self.wishes.borrow().clone() else {
             return false;
@@ -312,10 +330,10 @@ impl Work {
             .ok()
     }
 
-    /// Takes in what was told, and whatever else was told meanwhile.
+    /// Handles a kernel event and any others that are already queued.
     fn take(&mut self, sight: Option<Sight>, sights: &mut Option<mpsc::UnboundedReceiver<Sight>>) {
         let Some(first) = sight else {
-            // Nobody tells any more.
+            // The event channel closed, so events may have been missed.
             *sights = None;
             self.due = Due::Look;
             return;
@@ -334,7 +352,7 @@ impl Work {
         }
     }
 
-    /// Brings the kernel to where it should be. Answers how long nothing is due.
+    /// Runs one reconcile pass and returns the delay until the next.
     async fn round(&mut self) -> Duration {
         let wish = self.wishes.borrow_and_update().clone();
         let (mut view, index) = match wish {
@@ -351,7 +369,8 @@ impl Work {
         }
         let open = view.as_ref().map(open).unwrap_or_default();
         let held = index.unwrap_or_default();
-        // Before the first step: a task that is being let in may already be led to.
+        // Publish before changing the kernel, because a newly added task can receive connections as soon as
+        // the first operation is applied.
         self.kept.send_if_modified(|kept| {
             let before = (
                 kept.open.len(),
@@ -365,7 +384,7 @@ impl Work {
         let problems = match self.carry_out(view.as_ref()).await {
             Ok(problems) => problems,
             Err(error) => {
-                // What is known may be half of it.
+                // The cache may be only partly updated.
                 self.found = None;
                 vec![chain(&error)]
             }
@@ -387,7 +406,8 @@ impl Work {
         self.next_round()
     }
 
-    /// Looks, finds the steps and takes them. Answers the steps that were refused.
+    /// Reads the kernel, computes the difference and applies it. Returns the errors of the operations that
+    /// failed.
     async fn carry_out(&mut self, view: Option<&View>) -> Result<Vec<String>, KernelError> {
         let host = view.and_then(View::this).map(|this| this.host);
         let last_read = self.looked;
@@ -411,7 +431,7 @@ impl Work {
         if ops.is_empty() && self.looked != last_read {
             self.ineffective = IneffectiveRepairs::default();
         }
-        // Steps are repairs when the desired state has not changed.
+        // Operations are repairs if the desired state has not changed.
         if !ops.is_empty() && self.in_force.as_ref() == Some(&wanted) {
             self.verify_repair(host, &wanted, &ops).await?;
         }
@@ -471,7 +491,7 @@ impl Work {
         }
     }
 
-    /// Sees to it that what is known of the kernel is so.
+    /// Refreshes the cached kernel state with a partial or a full read, if one is due.
     async fn look(&mut self, host: Option<Ipv4Addr>) -> Result<(), KernelError> {
         let since = self.looked.map(|looked| looked.elapsed());
         let after = |ms| since.is_none_or(|since| since >= Duration::from_millis(ms));
@@ -482,7 +502,8 @@ impl Work {
             if due >= Due::Glance {
                 self.kernel.glance(host, found).await?;
             }
-            // What lay on the device went with it.
+            // Deleting a tunnel device also deletes its addresses, neighbours and routes, so a changed device
+            // needs a full read.
             let same = devices == (found.open.device, found.sealed.device);
             if same && due < Due::Look && !after(self.pace.look_ms) {
                 return Ok(());
@@ -517,7 +538,7 @@ impl Work {
         self.kept.send_if_modified(|kept| {
             let mut next = now;
             if !next.problems.is_empty() {
-                // What was in force may still be.
+                // After a failure, the previous state may still be in effect.
                 next.applied = kept.applied;
                 next.open.extend(&kept.open);
             }
@@ -547,7 +568,7 @@ impl Work {
     }
 }
 
-/// The next sight; never while nobody tells.
+/// Receives the next kernel event. Never completes if there is no subscription.
 async fn next(sights: &mut Option<mpsc::UnboundedReceiver<Sight>>) -> Option<Sight> {
     match sights {
         Some(sights) => sights.recv().await,
@@ -555,7 +576,8 @@ async fn next(sights: &mut Option<mpsc::UnboundedReceiver<Sight>>) -> Option<Sig
     }
 }
 
-/// What the kernel refused, each thing once. Where it lacks something, what then is not there goes without saying.
+/// Returns the distinct error messages. If a kernel feature is missing, the follow-up errors about missing
+/// objects and sysctls are omitted.
 fn refused(failed: &[(&Op, KernelError)]) -> Vec<String> {
     let lacks = failed
         .iter()
@@ -567,7 +589,7 @@ fn refused(failed: &[(&Op, KernelError)]) -> Vec<String> {
     told.into_iter().collect()
 }
 
-/// An error with all its causes, in one line.
+/// Formats an error and its causes on one line.
 fn chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

@@ -22,7 +22,7 @@ struct Story {
 }
 
 impl Story {
-    /// With a look at everything only when there is a reason.
+    /// Creates a scenario in which periodic resyncs never fire.
     fn new() -> Self {
         Self::at_pace(3_600_000)
     }
@@ -48,7 +48,7 @@ impl Story {
         }
     }
 
-    /// Wishes for a view and waits until it is in force.
+    /// Sets the view and waits until it is applied.
     async fn settle(&mut self, view: &View) {
         self.wish(view);
         let index = self.index;
@@ -70,7 +70,7 @@ impl Story {
         waited.expect("in time").expect("the keeper lives").clone()
     }
 
-    /// Waits until the kernel is as the view says.
+    /// Waits until the kernel matches the view.
     async fn mended(&self, view: &View) {
         let is = || {
             let found = self.kernel.found().clone();

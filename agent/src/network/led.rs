@@ -1,4 +1,5 @@
-//! Which connections lead to tasks, and which of them end between two views. Pure.
+//! Derives conntrack filters from views: the connections that reach a task, and those to delete after a view
+//! change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,7 +10,7 @@ use super::kernel::{Ended, Led};
 use super::side::Side;
 use super::view::{self, Endpoint, EndpointState, View};
 
-/// The connections of a task that published ports led to it; none where it has no address.
+/// Returns the filter for a task's published-port connections, or `None` if the task is not in the view.
 pub(super) fn led_to(view: &View, task: TaskId) -> Option<Led> {
     let end = view.endpoints.get(&task)?;
     let blocks = |side: Side| {
@@ -22,13 +23,13 @@ pub(super) fn led_to(view: &View, task: TaskId) -> Option<Led> {
     })
 }
 
-/// Tasks of this node that connections are led to.
+/// Returns the local tasks that receive new connections.
 pub(super) fn open(view: &View) -> BTreeSet<TaskId> {
     let ready = view::own(view).filter(|(_, end)| end.state == EndpointState::Ready);
     ready.map(|(task, _)| task).collect()
 }
 
-/// Whose connections end between two views.
+/// Returns the addresses of the tasks that were removed or stopped being ready between two views.
 pub(super) fn ended(before: Option<&View>, after: Option<&View>) -> Ended {
     let none = BTreeMap::new();
     let (old, new) = (
@@ -50,14 +51,14 @@ pub(super) fn ended(before: Option<&View>, after: Option<&View>) -> Ended {
     ended
 }
 
-/// The families in which tasks may be called.
+/// Returns the IP families in which tasks are reachable.
 fn sides(view: &View) -> impl Iterator<Item = Side> {
     let six = view.overlay.prefix.map(Side::V6);
     let six = six.filter(|_| view.networks.values().any(|network| network.prefix.is_some()));
     [Side::V4].into_iter().chain(six)
 }
 
-/// A task's addresses in one of them.
+/// Returns a task's addresses in one family.
 fn on_side(end: &Endpoint, side: Side) -> impl Iterator<Item = IpAddr> {
     end.addresses.values().map(move |address| side.address(*address))
 }

@@ -1,5 +1,5 @@
-//! Finds state that the desired state does not cover: bridges that the Engine left behind, and the connection marks of
-//! release 0.1.0. Pure.
+//! Finds state that the desired state does not cover: bridges that the Engine left behind, and the connection
+//! marks of release 0.1.0.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,13 @@ use super::ours::{self, LEGACY_MARK_MASK};
 use super::side::{Block, Side};
 use super::view::View;
 
-/// Returns steps that delete stale bridges. With no view, the node is leaving and every empty bridge is stale.
+/// Returns operations that delete stale bridges. With no view, the node is leaving and every empty bridge is
+/// stale.
 ///
-/// The Engine leaves a bridge behind when creating its network fails halfway, and it never deletes a bridge that it found
-/// already there. The bridge keeps its route, which captures the traffic of the next network with that subnet. Other
-/// unknown bridges stay, because the Engine keeps an unused network for a while and may use it again.
+/// The Engine leaves a bridge behind when creating its network fails halfway, and it never deletes a bridge
+/// that it found already there. The bridge keeps its route, which captures the traffic of the next network
+/// with that subnet. Other unknown bridges stay, because the Engine keeps an unused network for a while and
+/// may use it again.
 pub(super) fn stale_bridges(view: Option<&View>, local: &Local) -> Vec<Op> {
     let is_stale = |bridge: &String| {
         view.is_none_or(|view| {
@@ -34,7 +36,8 @@ pub(super) fn stale_bridges(view: Option<&View>, local: &Local) -> Vec<Op> {
         .collect()
 }
 
-/// Returns the subnets whose connections need new marks, if these steps replace the routing rules of release 0.1.0.
+/// Returns the subnets with connections that need new marks, if these operations replace the routing rules of
+/// release 0.1.0.
 pub(super) fn subnets_with_legacy_marks(view: &View, steps: &[Op]) -> Option<BTreeSet<Block>> {
     let is_upgrade = steps.iter().any(
         |step| matches!(step, Op::RemoveRule(rule) if rule.mark.is_some_and(|mark| mark.mask == LEGACY_MARK_MASK)),

@@ -1,5 +1,5 @@
-//! What somebody else on this host took away and the keeper put back: in the words of the programs that show such
-//! things, counted, and forgotten after a while.
+//! History of drift repairs: managed objects that another program removed and the agent restored. Objects are
+//! named as in the output of `ip` and `nft`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,27 +10,28 @@ use super::model::Op;
 use super::ours::TABLE;
 use super::table::Change;
 
-/// For how long it is told.
+/// Age after which a repair is pruned. Pruning happens when the next repair is recorded.
 const TOLD: Duration = Duration::from_secs(3_600);
-/// Different things that are told.
+/// Maximum number of entries in the history.
 const TOLD_MAX: usize = 16;
-/// What was put back so often, the last time so short a while ago, will be taken away again.
+/// Number of repeats after which a repair is reported as a problem. A history entry must also be as recent as
+/// `JUST_NOW`.
 const AGAIN: u32 = 3;
 const JUST_NOW: Duration = Duration::from_secs(60);
 
-/// Things that were taken away at one time.
+/// A set of objects that were restored together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mended {
-    /// Which, such as `route 10.128.8.17/32 and 2 more`.
+    /// Description of the objects, such as `route 10.128.8.17/32 and 2 more`.
     pub what: String,
-    /// How often.
+    /// Number of times they were restored.
     pub times: u32,
-    /// When they were put back last.
+    /// Time of the latest repair.
     pub last: Instant,
 }
 
 impl Mended {
-    /// That something on this host does not leave it alone, if so.
+    /// Returns a message if another program keeps removing these objects.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         let goes_on = self.times >= AGAIN && self.last.elapsed() < JUST_NOW;
@@ -52,7 +53,7 @@ pub(super) struct IneffectiveRepairs {
 }
 
 impl IneffectiveRepairs {
-    /// Records a repair whose steps were all needed again right after they were applied.
+    /// Records a repair after which the same operations were immediately needed again.
     pub(super) fn record(&mut self, steps: &[Op]) {
         self.count = self.count.saturating_add(1);
         self.objects = told(steps);
@@ -76,7 +77,7 @@ impl IneffectiveRepairs {
     }
 }
 
-/// Keeps in mind what these steps put back, if anything.
+/// Adds the objects that these operations restore, if any, to the history.
 pub(super) fn keep_in_mind(all: &mut Vec<Mended>, steps: &[Op]) {
     record_repair(all, told(steps));
 }
@@ -101,7 +102,7 @@ pub(super) fn record_repair(all: &mut Vec<Mended>, what: String) {
 }
 
 fn told(steps: &[Op]) -> String {
-    // Of each kind the first, and how many more there are.
+    // For each kind of object, keep the first name and count the rest.
     let mut kinds = BTreeMap::<&str, (String, usize)>::new();
     for (kind, which) in steps.iter().filter_map(put_back) {
         let same = kinds.entry(kind).or_insert_with(|| (which.clone(), 0));
@@ -114,7 +115,8 @@ fn told(steps: &[Op]) -> String {
     kinds.collect::<Vec<_>>().join(", ")
 }
 
-/// Kind and name of what a step puts back; none where it removes what a stranger put there.
+/// Returns the kind and name of the object that an operation restores. Returns `None` for other operations,
+/// such as the removal of a foreign object.
 fn put_back(step: &Op) -> Option<(&'static str, String)> {
     Some(match step {
         Op::MakeDevice(lane, _) | Op::SetMtu(lane, _) | Op::RaiseDevice(lane) => {
@@ -136,7 +138,7 @@ fn put_back(step: &Op) -> Option<(&'static str, String)> {
     })
 }
 
-/// Where in a table of ours something was missing.
+/// Names the part of a managed table that a change restores.
 fn in_table(change: &Change) -> Option<String> {
     match change {
         Change::AddTable => Some(String::new()),
@@ -155,7 +157,7 @@ mod tests {
     use crate::network::testing::{local, put, view, virtual_ip};
     use crate::network::view::EndpointState;
 
-    /// A kernel that is as it should be but for a harm, and the words for what puts it right.
+    /// Applies `harm` to a converged kernel state and returns the description of the repair.
     fn told_after(harm: impl FnOnce(&mut Found)) -> String {
         let mut with = view(2, 1);
         virtual_ip(&mut with, 1, 1);

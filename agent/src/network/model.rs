@@ -1,4 +1,5 @@
-//! The network of a node as values: as it should be, as it is, and the steps between. Nothing here decides or acts.
+//! Data types for a node's network: the desired state, the observed state, and the operations that turn one
+//! into the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,23 +8,23 @@ use super::ours;
 use super::ruleset::{Change, FoundRuleset, Ruleset};
 use super::side::{Block, Family};
 
-/// Address of a device on a link.
+/// A MAC address.
 pub type Mac = [u8; 6];
 
-/// One of the two tunnels between nodes.
+/// One of the two VXLAN tunnels between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// Packets are on the wire as they are.
+    /// Sends packets unencrypted.
     Open,
-    /// They are inside of WireGuard.
+    /// Runs over WireGuard.
     Sealed,
 }
 
 impl Lane {
-    /// Both.
+    /// Both tunnels.
     pub const ALL: [Self; 2] = [Self::Open, Self::Sealed];
 
-    /// Name of its device.
+    /// Returns the name of the tunnel's device.
     #[must_use]
     pub const fn device(self) -> &'static str {
         match self {
@@ -33,16 +34,16 @@ impl Lane {
     }
 }
 
-/// A tunnel's device and what lies on it.
+/// A tunnel device with its addresses, neighbours and forwarding entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct End<D> {
-    /// The device, if there is one.
+    /// The device, if it exists.
     pub device: Option<D>,
-    /// Addresses on it.
+    /// Addresses assigned to the device.
     pub addresses: BTreeSet<Interface>,
-    /// Link addresses of the nodes' addresses, permanent.
+    /// Permanent neighbour entries, from each peer's tunnel address to its MAC address.
     pub neighbours: BTreeMap<IpAddr, Mac>,
-    /// Hosts behind link addresses.
+    /// Forwarding database (FDB) entries, from each peer's MAC address to its VXLAN endpoint.
     pub forwarding: BTreeMap<Mac, Ipv4Addr>,
 }
 
@@ -57,34 +58,35 @@ impl<D> Default for End<D> {
     }
 }
 
-/// Everything of ours as it should be: no device and no table on a node that is in no cluster.
+/// The desired state of all managed objects. It is empty on a node that is in no cluster.
 pub type Desired = Holding<(), Device, Ruleset>;
 
-/// Everything of ours as it is: the device and the table of our names.
+/// The observed state of all managed objects, along with the host state.
 pub type Found = Holding<Local, FoundDevice, FoundRuleset>;
 
-/// What a kernel holds of ours, or should.
+/// The managed objects in a kernel, either desired or observed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holding<L, D, R> {
-    /// What the node itself brings; nobody asks for that.
+    /// Host state that the agent reads but does not control. Only the observed state has it.
     pub local: L,
-    /// The open tunnel.
+    /// The plain tunnel.
     pub open: End<D>,
-    /// The sealed one: without a device where nothing is encrypted, or cannot be.
+    /// The encrypted tunnel. It has no device if no network is encrypted or WireGuard is unavailable.
     pub sealed: End<D>,
-    /// Routes with our protocol number.
+    /// Routes with Shoal's protocol number.
     pub routes: BTreeSet<Route>,
-    /// Rules of policy routing with our protocol number and one of our preferences.
+    /// Policy routing rules with Shoal's protocol number and a priority in its range.
     pub rules: BTreeSet<Rule>,
-    /// Settings of the kernel that matter to us: path below `/proc/sys`, value.
+    /// Values of the relevant sysctls, by path below `/proc/sys`.
     pub sysctls: BTreeMap<String, String>,
-    /// Ports of our bridges.
+    /// Modes of the managed bridges' ports, by device name.
     pub ports: BTreeMap<String, Port>,
-    /// Addresses that the node answers for on its bridges. (In IPv4 it does so for whatever it has a route to.)
+    /// NDP proxy entries on the bridges. IPv4 needs none, because proxy ARP covers every address that has a
+    /// route.
     pub proxies: BTreeSet<Proxy>,
-    /// Bridges from which the node can ask for tasks in IPv6.
+    /// Bridges that have the link-local address for sending neighbour solicitations to tasks.
     pub asking: BTreeSet<String>,
-    /// Our tables of nftables.
+    /// The managed nftables tables.
     pub rulesets: BTreeMap<Family, R>,
 }
 
@@ -106,7 +108,7 @@ impl<L: Default, D, R> Default for Holding<L, D, R> {
 }
 
 impl<L, D, R> Holding<L, D, R> {
-    /// One of the tunnels.
+    /// Returns the state of a tunnel.
     #[must_use]
     pub const fn end(&self, lane: Lane) -> &End<D> {
         match lane {
@@ -115,7 +117,7 @@ impl<L, D, R> Holding<L, D, R> {
         }
     }
 
-    /// The same, to be changed.
+    /// Returns the state of a tunnel for modification.
     pub const fn end_mut(&mut self, lane: Lane) -> &mut End<D> {
         match lane {
             Lane::Open => &mut self.open,
@@ -124,81 +126,81 @@ impl<L, D, R> Holding<L, D, R> {
     }
 }
 
-/// What the node brings, made by others.
+/// Host state that the desired state depends on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Local {
-    /// Bridges with a name of ours, and their ports.
+    /// Managed bridges and their ports.
     pub bridges: BTreeMap<String, BTreeSet<String>>,
     /// The IPv4 addresses of those bridges.
     pub gateways: BTreeSet<(String, Ipv4Addr)>,
     /// MTU of the path to other nodes, in bytes; 0 when it is unknown.
     pub underlay_mtu: u32,
-    /// Whether no device holds the address by which other nodes know this one, as with a cloud's public address.
+    /// Whether the node's advertised address is on none of its devices, as with a public address in a cloud.
     pub behind_nat: bool,
-    /// Index of the WireGuard device, while that is up: `seal` makes it.
+    /// Index of the WireGuard device, if it is up. The WireGuard reconciler creates it.
     pub wireguard: Option<u32>,
-    /// What bridges do with IP packets between their ports.
+    /// Whether bridged packets pass through netfilter.
     pub bridging: Bridging,
-    /// The resolver of names that the Engine gives first to containers which say nothing themselves.
+    /// The first resolver that the Engine gives to containers without DNS options.
     pub resolver: Option<Ipv4Addr>,
-    /// How long connections that are over are remembered.
+    /// Whether the conntrack timeout of closed connections can be set.
     pub memory: Memory,
-    /// Devices that would no more take a way out from the routers on their link, once the node passes IPv6 packets on.
+    /// Devices that would stop accepting router advertisements once IPv6 forwarding is enabled.
     pub deaf: BTreeSet<String>,
 }
 
-/// How long the kernel remembers connections that are over.
+/// Kernel support for setting the conntrack timeout of closed connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Memory {
-    /// As the host's settings say: two minutes.
+    /// The host's timeout applies, which is two minutes by default.
     #[default]
     Fixed,
-    /// As the ruleset says.
+    /// The ruleset can set the timeout.
     Settable,
 }
 
-/// What all bridges of a host do with IP packets between their ports: a setting that Kubernetes, Docker and others rely
-/// on, which is why we follow it.
+/// How the host's bridges handle IP packets between their ports. Kubernetes, Docker and others rely on this
+/// host-wide setting, so the agent adapts to it and never changes it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Bridging {
-    /// They pass them on past the IP layer.
+    /// Bridged packets bypass the IP layer.
     #[default]
     Plain,
-    /// They show them to the ruleset (`bridge-nf-call-iptables`).
+    /// Bridged packets pass through the ruleset (`bridge-nf-call-iptables`).
     Filtered,
 }
 
-/// How a port of a bridge is set, so that each packet of a task meets the ruleset.
+/// Mode of a bridge port. The correct mode makes every packet from a task pass through the ruleset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Port {
-    /// It reaches no other such port: what its task sends takes the IP layer. Right on a bridge that is `Plain`.
+    /// The port cannot reach other isolated ports, so its packets are routed. Required on a `Plain` bridge.
     Isolated,
-    /// It reaches all ports, itself as well. Right on a bridge that is `Filtered`, which sends a packet whose address it
-    /// has changed straight to the port.
+    /// The port reaches all ports, including itself. Required on a `Filtered` bridge, which forwards a packet
+    /// directly to the port after DNAT.
     Hairpin,
-    /// Otherwise.
+    /// Any other combination of flags.
     Other,
 }
 
-/// An address of a device, and the block that it reaches without a gateway.
+/// A device address with its prefix length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Interface {
-    /// The address.
+    /// The IP address.
     pub address: IpAddr,
-    /// Leading bits that the block shares.
+    /// Prefix length of the directly connected subnet.
     pub length: u8,
 }
 
-/// The tunnel's device.
+/// Desired configuration of a VXLAN device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Device {
-    /// What cannot change while it exists.
+    /// Settings that cannot change without recreating the device.
     pub tunnel: Tunnel,
-    /// Largest packet inside of it, in bytes.
+    /// MTU, in bytes.
     pub mtu: u32,
 }
 
-/// What a tunnel is made with.
+/// The settings that a VXLAN device is created with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tunnel {
     /// VXLAN network identifier.
@@ -207,33 +209,33 @@ pub struct Tunnel {
     pub port: u16,
     /// Source address. Unspecified lets the kernel choose it by route.
     pub local: Ipv4Addr,
-    /// Its own link address.
+    /// MAC address of the device.
     pub address: Mac,
-    /// Index of the device that it runs over; none: whatever leads to the other host.
+    /// Index of the underlying device. `None` lets the kernel choose it by route.
     pub over: Option<u32>,
 }
 
-/// The device of our name as it is.
+/// Observed state of a device that has a tunnel's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FoundDevice {
-    /// None when it is no tunnel of our kind.
+    /// The VXLAN settings, or `None` if the device is not a valid tunnel.
     pub tunnel: Option<Tunnel>,
-    /// Largest packet, in bytes.
+    /// MTU, in bytes.
     pub mtu: u32,
-    /// Whether it is up.
+    /// Administrative state.
     pub up: Up,
 }
 
-/// Whether a device is up.
+/// Administrative state of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Up {
-    /// It is.
+    /// The device is up.
     Yes,
-    /// It is not.
+    /// The device is down.
     No,
 }
 
-/// How ports must be set on bridges that do so.
+/// Returns the port mode that a bridging mode requires.
 #[must_use]
 pub fn right_port(bridging: Bridging) -> Port {
     match bridging {
@@ -242,52 +244,53 @@ pub fn right_port(bridging: Bridging) -> Port {
     }
 }
 
-/// A route through the tunnel.
+/// A route through a tunnel device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
-    /// Through which tunnel.
+    /// The outgoing tunnel.
     pub lane: Lane,
-    /// Routing table.
+    /// Routing table id.
     pub table: u32,
-    /// Where to.
+    /// Destination prefix.
     pub to: Block,
-    /// How.
+    /// Next hop.
     pub way: Way,
 }
 
-/// What becomes of a routed packet.
+/// Next hop of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Way {
-    /// It goes to the node with this overlay address.
+    /// Forward to the node with this overlay address.
     Via(IpAddr),
-    /// It is for this node, which calls from that source address there.
+    /// Deliver to this node.
     Here {
-        /// The source.
+        /// Preferred source address for local connections to the destination.
         source: IpAddr,
     },
 }
 
-/// An address that the node answers for on a bridge: whoever asks for it there sends to the node.
+/// An NDP proxy entry. The node answers neighbour solicitations for the address, so tasks send its traffic to
+/// the node.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Proxy {
     /// Name of the bridge.
     pub bridge: String,
-    /// The address.
+    /// The proxied address.
     pub address: Ipv6Addr,
 }
 
-/// A rule of policy routing.
+/// A policy routing rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
-    /// Of which packets.
+    /// IP family of the rule.
     pub family: Family,
-    /// Its place.
+    /// Priority. Lower values are evaluated first.
     pub preference: u32,
-    /// Only for packets from this device.
+    /// Matches only packets that arrive on this device.
     pub from: Option<String>,
-    /// Only for packets with this mark.
+    /// Matches only packets with this mark.
     pub mark: Option<MarkMatch>,
-    /// What it does.
+    /// Action for matching packets.
     pub step: RuleStep,
 }
 
@@ -300,62 +303,62 @@ pub struct MarkMatch {
     pub mask: u32,
 }
 
-/// What a rule does.
+/// Action of a policy routing rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RuleStep {
-    /// Looks into a table.
+    /// Looks up the route in this table.
     Table(u32),
-    /// Goes on with the rule of that preference.
+    /// Jumps to the rule with this priority.
     Goto(u32),
-    /// Nothing.
+    /// No action. Such a rule serves as a jump target.
     Nothing,
 }
 
-/// One step.
+/// A single change to the kernel's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
-    /// Removes the device of a tunnel's name, and with it what lies on it.
+    /// Deletes a tunnel device, along with its addresses, neighbours and routes.
     RemoveDevice(Lane),
-    /// Makes a tunnel, down.
+    /// Creates a tunnel device in the down state.
     MakeDevice(Lane, Device),
-    /// Sets a tunnel's largest packet.
+    /// Sets the MTU of a tunnel.
     SetMtu(Lane, u32),
     /// Brings a tunnel up.
     RaiseDevice(Lane),
-    /// Gives a tunnel an address.
+    /// Adds an address to a tunnel.
     AddAddress(Lane, Interface),
-    /// Takes one away.
+    /// Removes an address from a tunnel.
     RemoveAddress(Lane, Interface),
     /// Adds or replaces a permanent neighbour.
     SetNeighbour(Lane, IpAddr, Mac),
-    /// Removes one.
+    /// Removes a permanent neighbour.
     RemoveNeighbour(Lane, IpAddr),
-    /// Adds a forwarding entry.
+    /// Adds an FDB entry.
     AddForwarding(Lane, Mac, Ipv4Addr),
-    /// Removes one.
+    /// Removes an FDB entry.
     RemoveForwarding(Lane, Mac, Ipv4Addr),
-    /// Adds a route; fails where somebody else has one to the same place.
+    /// Adds a route. Fails if another program has a route to the same destination.
     AddRoute(Route),
-    /// Removes one.
+    /// Removes a route.
     RemoveRoute(Route),
-    /// Adds a rule.
+    /// Adds a policy routing rule.
     AddRule(Rule),
-    /// Removes one.
+    /// Removes a policy routing rule.
     RemoveRule(Rule),
-    /// Writes a setting: path below `/proc/sys`, value.
+    /// Writes a sysctl, given its path below `/proc/sys` and its value.
     SetSysctl(String, String),
-    /// Sets a port of a bridge.
+    /// Sets the mode of a bridge port.
     SetPort(String, Port),
     /// Deletes a bridge that the Engine left behind.
     RemoveBridge(String),
-    /// Gives a bridge the address from which the node asks for tasks in IPv6.
+    /// Adds the link-local address for neighbour solicitations to a bridge.
     AddAsking(String),
-    /// Takes it away.
+    /// Removes that link-local address from a bridge.
     RemoveAsking(String),
-    /// From now on the node answers for an address.
+    /// Adds an NDP proxy entry.
     AddProxy(Proxy),
-    /// It does so no more.
+    /// Removes an NDP proxy entry.
     RemoveProxy(Proxy),
-    /// Changes our table of a family, all of it or nothing.
+    /// Changes the nftables table of one family in an atomic transaction.
     Ruleset(Family, Vec<Change>),
 }

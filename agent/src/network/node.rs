@@ -1,5 +1,5 @@
-//! The network of this node as the agent's loop sees it: it shows what is assigned and what runs, and hears how far the
-//! kernel is. It decides no more than which tasks of its own take connections.
+//! Interface between the agent's main loop and the network subsystem. It passes the view to each component
+//! and collects their status. Its only decision is which local tasks accept connections.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,7 +23,7 @@ use super::way_out::astray;
 use super::wireguard::{self, Means, Sealing};
 use crate::reconcile::{Local, takes_connections};
 
-/// The parts that carry a view out.
+/// Owns the components that apply a view to this node.
 pub struct NodeNetwork {
     keeper: Keeper,
     kept: watch::Receiver<Kept>,
@@ -34,32 +34,32 @@ pub struct NodeNetwork {
     sealed: watch::Receiver<wireguard::Told>,
     lacking: Lacking,
     ipv6: Ipv6,
-    /// What of IPv6 is missing here, if anything that was asked for is.
+    /// Set if a network on this node needs IPv6 and the host has none.
     ipv4_only: Option<String>,
     probes: Probes,
     _probing: AbortOnDropHandle<()>,
     shown: Shown,
 }
 
-/// What of a node's network is worth telling.
+/// Network status that the node reports to the manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Told {
-    /// All that is not as it should be: ports that are not ours, steps that the kernel refused, firewalls in the way.
+    /// All current problems, such as unavailable ports, failed kernel operations and blocking firewall rules.
     pub problems: Vec<String>,
-    /// The problems that can cut the node's tasks off: the kernel or a firewall refuses a change.
+    /// The problems that can cut off the node's tasks: a change that the kernel or a firewall rejected.
     pub outages: Vec<String>,
-    /// What this host cannot do and only some networks need.
+    /// Missing host features that only some networks need.
     pub lacks: Vec<String>,
-    /// What others took away lately and was put back.
+    /// Recent repairs of objects that another program removed.
     pub mended: Vec<Mended>,
-    /// Rules of ours in the host's firewalls: where, and what they let through.
+    /// Shoal's rules in the host's firewalls, with their location and the traffic they accept.
     pub in_firewalls: Vec<String>,
-    /// Who seals what encrypted networks send.
+    /// The WireGuard backend in use, if any.
     pub sealed_by: Option<Means>,
 }
 
 impl Told {
-    /// What an operator may want to know and need not mend.
+    /// Returns a note for the operator that needs no action, or an empty string.
     #[must_use]
     pub fn note(&self) -> &'static str {
         match self.sealed_by {
@@ -71,7 +71,7 @@ impl Told {
     }
 }
 
-/// What was shown last.
+/// The state last passed to the components.
 #[derive(PartialEq, Eq)]
 enum Shown {
     Nothing,
@@ -87,20 +87,21 @@ enum Shown {
 #[derive(PartialEq, Eq)]
 struct Inputs {
     view: Arc<View>,
-    /// The endpoints of this node that take connections.
+    /// The local endpoints that accept connections.
     takes: BTreeSet<TaskId>,
     tunnel_mtu: u32,
 }
 
 impl NodeNetwork {
-    /// Starts with nothing known; `keys` is the file of the node's keys. Needs a tokio runtime.
+    /// Starts all components without a view. `keys` is the path of the WireGuard key file. Requires a tokio
+    /// runtime.
     #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>, keys: PathBuf, ipv6: Ipv6) -> Self {
         let lacking = Lacking::start(Arc::clone(&kernel));
         if let Some(words) = ipv6.lack() {
             tracing::warn!("{words}");
         }
-        // It ends with the last handle.
+        // The reconciler stops when its last handle is dropped.
         let (keeper, _running) = Keeper::start(Arc::clone(&kernel), Pace::default());
         let sealing = Sealing::start(Arc::clone(&kernel), keys);
         let probes = Probes::default();
@@ -123,25 +124,25 @@ impl NodeNetwork {
         }
     }
 
-    /// Speaks to the keeper.
+    /// Returns a handle to the network reconciler.
     #[must_use]
     pub fn keeper(&self) -> Keeper {
         self.keeper.clone()
     }
 
-    /// How the other nodes are reached.
+    /// Returns a handle to the peer probes.
     #[must_use]
     pub fn probes(&self) -> Probes {
         self.probes.clone()
     }
 
-    /// What the cluster is to know this node's end of encrypted networks by, and the changes of that.
+    /// Subscribes to the WireGuard status, which includes the public key to advertise.
     #[must_use]
     pub fn sealed(&self) -> watch::Receiver<wireguard::Told> {
         self.sealed.clone()
     }
 
-    /// Shows what is assigned, and what of it runs.
+    /// Updates the components from the current assignments and task states.
     pub fn show(&mut self, local: &Local) {
         let Some(view) = &local.assignments.view else {
             return;
@@ -179,7 +180,8 @@ impl NodeNetwork {
         };
     }
 
-    /// Narrows the view to the tasks that take connections, and passes it to the probes, DNS, firewall and WireGuard.
+    /// Narrows the view to the tasks that accept connections, and passes it to the probes, DNS, firewall and
+    /// WireGuard.
     fn publish(
         &mut self,
         Inputs {
@@ -197,7 +199,7 @@ impl NodeNetwork {
         view
     }
 
-    /// Nothing of a cluster stays in the kernel.
+    /// Starts removing all cluster state from the kernel.
     pub fn clear(&mut self) {
         if self.shown != Shown::Clear {
             self.shown = Shown::Clear;
@@ -210,7 +212,7 @@ impl NodeNetwork {
         }
     }
 
-    /// Returns when the kernel is elsewhere than before.
+    /// Waits until the status of a component changes.
     pub async fn changed(&mut self) {
         let ended = tokio::select! {
             changed = self.kept.changed() => changed.is_err(),
@@ -219,29 +221,29 @@ impl NodeNetwork {
             changed = self.lacking.found.changed() => changed.is_err(),
         };
         if ended {
-            // Only the end of the program ends either.
+            // The channels close only when the agent shuts down.
             std::future::pending::<()>().await;
         }
     }
 
-    /// The newest set that the kernel holds, of those up to `seen`.
+    /// Returns the index of the latest assignment set that is applied. `seen` is the latest one received.
     #[must_use]
     pub fn applied(&self, seen: u64) -> u64 {
         match self.shown {
-            // There is nothing to apply.
+            // Without a view there is no work to wait for.
             Shown::Nothing => seen,
             _ => self.kept.borrow().applied,
         }
     }
 
-    /// Whether nothing of a cluster is left in the kernel.
+    /// Returns whether all cluster state has been removed from the kernel.
     #[must_use]
     pub fn is_cleared(&self) -> bool {
         let gone = self.kept.borrow().cleared && self.firewalls.borrow().cleared;
         self.shown == Shown::Clear && gone && self.sealed.borrow().cleared
     }
 
-    /// What is worth telling now.
+    /// Returns the current status.
     #[must_use]
     pub fn told(&self) -> Told {
         // Do not borrow inside the struct expression: that borrow lasts to its end, and a second borrow of the same channel
@@ -259,7 +261,8 @@ impl NodeNetwork {
         }
     }
 
-    /// Each once: the keeper meets what the kernel lacks, too.
+    /// Collects the problems of all components. Duplicates are removed, because the reconciler also reports
+    /// missing kernel features.
     fn problems(&self) -> Vec<String> {
         let kept = self.kept.borrow();
         let names = self.names.problems();
@@ -289,7 +292,7 @@ impl NodeNetwork {
         rest.chain(self.ipv6.lack()).chain(firewalls).collect()
     }
 
-    /// What is not as it should be is told with each task that cannot be reached for it.
+    /// Sets the warning of each task to the network problem that affects it, if any.
     pub fn warn(&self, local: &mut Local) {
         let view = local.assignments.view.as_ref();
         let encrypted = |network: &NetworkId| {
@@ -333,7 +336,7 @@ impl NodeNetwork {
     }
 }
 
-/// Whom tasks of this node want to have asked about outside names.
+/// Returns the custom DNS resolvers of the local tasks, by task address.
 fn own_resolvers(local: &Local) -> dns::OwnResolvers {
     let tasks = local.assignments.tasks.values().flat_map(|task| {
         let named = task.template.container.dns.nameservers.iter();
@@ -345,7 +348,7 @@ fn own_resolvers(local: &Local) -> dns::OwnResolvers {
     tasks.filter(|(_, named)| !named.is_empty()).collect()
 }
 
-/// Tasks of this node that take connections.
+/// Returns the local tasks that accept connections.
 fn takes(local: &Local) -> BTreeSet<TaskId> {
     let tasks = local.assignments.tasks.iter();
     let running = tasks.filter(|(id, assigned)| {

@@ -1,5 +1,5 @@
-//! By what the agent tells its own devices, routes, rules and tables from everybody else's, and where the numbers of a
-//! node come from. Whatever is not named here is never touched.
+//! Names and numbers that identify Shoal's devices, routes, rules, tables and marks. The agent leaves all
+//! other kernel objects alone.
 
 use shoal_proto::id::NetworkId;
 pub use shoal_proto::overlay::DEVICE_PREFIX;
@@ -7,44 +7,45 @@ use shoal_proto::overlay::OverlayNumber;
 
 use super::model::Lane;
 
-/// The device that joins the nodes: one a node, whatever the number of networks.
+/// The VXLAN device between nodes. Each node has one, shared by all unencrypted networks.
 pub const DEVICE: &str = "shlvx";
-/// The same for encrypted networks. It runs over the WireGuard device.
+/// The VXLAN device for encrypted networks. It runs over the WireGuard device.
 pub const SEALED_DEVICE: &str = "shlvxe";
 /// The WireGuard device.
 pub const WIREGUARD_DEVICE: &str = "shlwg";
-/// Our table of nftables, of the family `ip`.
+/// Name of the nftables table, in both the `ip` and `ip6` families.
 pub const TABLE: &str = "shoal";
-/// For how long the kernel remembers a connection to a task once it is over: a name in our table.
+/// Name of the `ct timeout` object that expires closed connections to tasks quickly.
 pub const BRIEF: &str = "brief";
-/// Who made a route or a rule: a number that `/etc/iproute2/rt_protos` gives to nobody.
+/// Protocol number of managed routes and rules. It is unassigned in `/etc/iproute2/rt_protos`.
 pub const ROUTE_PROTOCOL: u8 = 171;
-/// Our routing tables are this plus the number of the node that they lead to.
+/// Base id of the per-peer routing tables. The peer's overlay number is added to it.
 pub const ROUTING_TABLES: u32 = 0x5348_0000;
-/// The same through the sealed tunnel.
+/// Base id of the per-peer routing tables for the encrypted tunnel.
 const SEALED_ROUTING_TABLES: u32 = 0x5348_8000;
-/// Preferences of our rules, in their order: before the main table, after what VPNs use.
+/// Priorities of the policy routing rules, which send replies back through the node where their connection
+/// entered. They come after the priorities that VPNs use and before the main table.
 pub const RULES: std::ops::RangeInclusive<u32> = RULE_UNMARKED..=RULE_END;
-/// Packets without a mark of ours leave: nearly all of a host's.
+/// Unmarked packets, which are nearly all of a host's traffic, jump to `RULE_END`.
 pub const RULE_UNMARKED: u32 = 17_900;
-/// Packets from our bridges go on to `RULE_OPEN`, those of encrypted networks to `RULE_SEALED`.
+/// Packets from a managed bridge jump to `RULE_OPEN`, or to `RULE_SEALED` if the network is encrypted.
 pub const RULE_ENTER: u32 = 17_901;
-/// All others leave.
+/// All other packets jump to `RULE_END`.
 pub const RULE_LEAVE: u32 = 17_902;
-/// Where the part of networks that are not encrypted begins.
+/// Start of the rules for unencrypted networks.
 pub const RULE_OPEN: u32 = 17_903;
-/// One for each node: its mark leads to its table.
+/// One rule per peer, which selects the peer's routing table by its mark.
 pub const RULE_OPEN_NODE: u32 = 17_904;
-/// That part ends here.
+/// End of the rules for unencrypted networks. Jumps to `RULE_END`.
 pub const RULE_OPEN_LEAVE: u32 = 17_905;
-/// Where the part of encrypted networks begins.
+/// Start of the rules for encrypted networks.
 pub const RULE_SEALED: u32 = 17_906;
-/// As `RULE_OPEN_NODE`, through the sealed tunnel.
+/// Like `RULE_OPEN_NODE`, for the encrypted tunnel.
 pub const RULE_SEALED_NODE: u32 = 17_907;
-/// Where packets leave to.
+/// Jump target after all managed rules.
 pub const RULE_END: u32 = 17_908;
-/// From which the node asks for tasks on its bridges in IPv6. The kernel would make an address of its own for that, and
-/// look for others with the same for a second or two.
+/// Link-local address from which the node sends neighbour solicitations on its bridges. An address generated
+/// by the kernel would be unusable for a second or two, during duplicate address detection.
 pub const ASKING: std::net::Ipv6Addr = std::net::Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0x5348);
 /// Set in every mark that Shoal writes, so that none equals a small mark of another program.
 pub const MARK_FLAG: u32 = 0x8000_0000;
@@ -55,12 +56,12 @@ const MARK_NUMBER_BITS: [u32; 15] = [24, 25, 26, 27, 28, 29, 30, 0, 1, 4, 7, 12,
 pub const MARK_MASK: u32 = 0xff00_3593;
 /// The bits in which release 0.1.0 stored the node number.
 pub const LEGACY_MARK_MASK: u32 = 0x7fff_0000;
-/// What VXLAN over IPv4 adds to a packet: outer Ethernet, IP, UDP and VXLAN headers.
+/// Overhead of VXLAN over IPv4, in bytes: the Ethernet, IP, UDP and VXLAN headers.
 pub const ENCAPSULATION: u32 = 50;
-/// What WireGuard over IPv4 adds to a packet: outer IP and UDP headers, its own header and the seal.
+/// Overhead of WireGuard over IPv4, in bytes: the IP, UDP and WireGuard headers and the authentication tag.
 pub const SEALING: u32 = 60;
 
-/// The mark of connections that entered through the node with this overlay number.
+/// Returns the mark for connections that entered through the node with this overlay number.
 #[must_use]
 pub fn mark(number: OverlayNumber) -> u32 {
     let number = u32::from(number.get());
@@ -79,7 +80,7 @@ pub fn upgraded_mark(legacy: u32) -> Option<u32> {
     OverlayNumber::new(number).ok().map(mark)
 }
 
-/// The routing table that leads to the node with this overlay number through that tunnel.
+/// Returns the id of the routing table that leads to a peer through the given tunnel.
 #[must_use]
 pub fn routing_table(lane: Lane, number: OverlayNumber) -> u32 {
     let first = match lane {
@@ -89,7 +90,8 @@ pub fn routing_table(lane: Lane, number: OverlayNumber) -> u32 {
     first + u32::from(number.get())
 }
 
-/// Name of the bridge of a network on every node: at most 15 characters, as the kernel wants it.
+/// Returns the bridge name of a network, which is the same on every node and fits the kernel's limit of 15
+/// characters.
 #[must_use]
 pub fn bridge(network: NetworkId) -> String {
     const DIGITS: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
@@ -98,13 +100,13 @@ pub fn bridge(network: NetworkId) -> String {
     DEVICE_PREFIX.chars().chain(digits).collect()
 }
 
-/// A device's address as people and `nft` write it.
+/// Formats a MAC address as `nft` prints it.
 #[must_use]
 pub fn mac_text(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// FNV-1a, 64 bits: short names for long things. Not for secrets.
+/// Computes the 64-bit FNV-1a hash, used to derive short names. It is not cryptographic.
 #[must_use]
 pub fn fnv(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {

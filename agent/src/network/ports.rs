@@ -1,6 +1,9 @@
-//! Holds the ports of this node that published ports answer on, so that no other process gets one and whoever has one
-//! already is named. Nothing is answered here: the ruleset leads packets away before they arrive, and a port listens only
-//! once it does. Before, a connection would be taken that nobody ever answers.
+//! Reserves published ports on the host by binding them. That keeps other processes off the ports and detects
+//! conflicts.
+//!
+//! The sockets never serve traffic, because the ruleset redirects packets before they arrive. A TCP socket
+//! starts listening only after the rules are in place. Any earlier, it would accept connections that are
+//! never served.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,32 +17,31 @@ use shoal_proto::service::{IngressPort, Protocol};
 use super::holder::holder;
 use super::view::{self, View};
 
-/// A port of the node.
+/// A socket address and protocol to reserve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     protocol: Protocol,
     port: u16,
-    /// The address, or all of its kind.
+    /// A specific address, or the unspecified address of a family.
     at: IpAddr,
 }
 
-/// Whether a service's ports answer in IPv6.
+/// Whether a service's ports are published on IPv6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Six {
-    /// They do.
     Yes,
-    /// Its tasks have their way out on a network without it.
+    /// The network with the tasks' default route has no IPv6.
     No,
-    /// There is no task yet.
+    /// The service has no task yet.
     Unknown,
-    /// No network of this node has it.
+    /// No network on this node has IPv6.
     Nowhere,
 }
 
-/// What keeps a port from others. Never read from.
+/// A socket that reserves a port. It is never read.
 #[derive(Debug)]
 enum Hold {
-    /// Others that ask for it are not stopped yet.
+    /// A bound TCP socket. Until it listens, other processes can still bind the port.
     Bound(OwnedFd),
     Listening {
         _socket: OwnedFd,
@@ -47,17 +49,19 @@ enum Hold {
     Udp {
         _socket: OwnedFd,
     },
-    /// Nobody else serves this protocol from a socket.
+    /// SCTP needs no socket, because no other process is expected to serve it.
     Free,
 }
 
-/// The ports that are held.
+/// The reserved ports.
 #[derive(Debug, Default)]
 pub(super) struct Ports(BTreeMap<Key, Hold>);
 
 impl Ports {
-    /// Holds the ports of a view and lets go of all others. Those that are not to be had leave the view; why, by service.
-    /// They are tried again at every call.
+    /// Reserves the ports of a view and releases all others.
+    ///
+    /// Unavailable ports are removed from the view and retried on the next call. Returns the reasons, by
+    /// service.
     pub(super) fn hold(&mut self, view: &mut View) -> BTreeMap<ServiceId, String> {
         let six = six(view);
         let all = view.services.iter();
@@ -77,7 +81,8 @@ impl Ports {
         problems
     }
 
-    /// Keeps others from ports that the ruleset leads away by now. One that somebody was quick to take is tried again.
+    /// Starts listening on the bound TCP sockets, which locks out other processes. Call it after the ruleset
+    /// is applied. A port that another process took in between is retried by the next `hold`.
     pub(super) fn listen(&mut self) {
         let all = std::mem::take(&mut self.0).into_iter();
         let held = all.filter_map(|(key, hold)| match hold {
@@ -93,7 +98,7 @@ impl Ports {
         self.0 = held.collect();
     }
 
-    /// Holds a port on all of its addresses, or on none.
+    /// Reserves a port on all of its addresses, or on none of them.
     fn hold_one(&mut self, port: &IngressPort, six: Six) -> Result<(), String> {
         let keys = keys(port, six)?;
         let held = keys.iter().try_for_each(|key| self.hold_at(*key));
@@ -115,7 +120,7 @@ impl Ports {
         };
         match held {
             Ok(held) => drop(self.0.insert(key, held)),
-            // The address is another node's, or comes later; it is tried again.
+            // The address belongs to another node or is not assigned yet. The next call retries it.
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
             Err(error) => return Err(trouble(key, &error)),
         }
@@ -123,16 +128,16 @@ impl Ports {
     }
 }
 
-/// What else on this host has a port that no service has yet; none where it is free.
+/// Checks whether a port is available for a new service. Returns the reason if it is not.
 #[must_use]
 pub fn taken(port: &IngressPort) -> Option<String> {
-    // It is let go of at once.
+    // The reservation is released immediately.
     let held = Ports::default().hold_one(port, Six::Unknown);
-    // What the agent itself still has for a service that goes is free in a moment.
+    // A port that the agent still holds for a removed service will be free shortly.
     held.err().filter(|words| !words.contains("process shoal-agent "))
 }
 
-/// What is known of a view's services.
+/// Returns a function that looks up the IPv6 support of a service.
 fn six(view: &View) -> impl Fn(ServiceId) -> Six + use<> {
     let anywhere = view.networks.values().any(|network| network.prefix.is_some());
     let answers = view::answers_in_ipv6(view);
@@ -144,7 +149,7 @@ fn six(view: &View) -> impl Fn(ServiceId) -> Six + use<> {
     }
 }
 
-/// Where a port is to be held; why it is not to be had.
+/// Returns the addresses on which to reserve a port, or the reason why it cannot be published.
 fn keys(port: &IngressPort, six: Six) -> Result<Vec<Key>, String> {
     let key = |at| Key {
         protocol: port.protocol,
@@ -176,11 +181,11 @@ fn bound(at: SocketAddr, of: SocketType) -> io::Result<OwnedFd> {
     };
     let socket = socket_with(family, of, SocketFlags::CLOEXEC, None)?;
     if at.is_ipv6() {
-        // The same port of IPv4 may be another's.
+        // Another process may hold the same port on IPv4.
         sockopt::set_ipv6_v6only(&socket, true)?;
     }
     if of == SocketType::STREAM {
-        // Connections of a program that was here before may still linger.
+        // Connections of a previous listener may still be in `TIME_WAIT`.
         sockopt::set_socket_reuseaddr(&socket, true)?;
     }
     bind(&socket, &at)?;
@@ -268,7 +273,7 @@ mod tests {
         assert!(refused.contains("127.0.0.1"), "{refused}");
     }
 
-    /// Whether others get a port: on all of IPv4, and on all of IPv6.
+    /// Returns whether the port can be bound on the IPv4 and on the IPv6 wildcard address.
     fn free(number: u16) -> (bool, bool) {
         let get = |at: IpAddr| super::bound((at, number).into(), SocketType::STREAM).is_ok();
         (
@@ -300,7 +305,7 @@ mod tests {
         assert_eq!(left(&with, None), (true, (false, false)));
         assert_eq!(left(&with, four), (true, (false, true)));
         assert_eq!(left(&with, six), (true, (true, false)));
-        // Of one that another process has in either kind nothing is held.
+        // If another process holds the port in either family, it is reserved in neither.
         assert_eq!(left(&view(1, 1), None), (true, (true, true)));
         let other = super::bound((Ipv6Addr::UNSPECIFIED, number).into(), SocketType::STREAM).unwrap();
         rustix::net::listen(&other, 1).unwrap();

@@ -1,5 +1,17 @@
-//! Asks all peers all the time whether packets pass, on the path that tasks use, and answers theirs. What follows from it
-//! is decided elsewhere.
+//! Peer reachability probes. Every agent sends UDP echo requests to its peers over the paths that tasks use,
+//! and replies to theirs.
+//!
+//! Comparing the paths locates a fault:
+//!
+//! | Path | Destination | Size | Tests |
+//! | --- | --- | --- | --- |
+//! | Host | Host address | Small | The underlay |
+//! | Overlay | Overlay address | Small | The VXLAN tunnel |
+//! | Overlay, full size | Overlay address | Tunnel MTU | The path MTU |
+//! | Encrypted | Address inside WireGuard | WireGuard MTU | WireGuard |
+//!
+//! A round runs every second and covers up to 64 peers, so larger clusters are probed in turns. This module
+//! only collects loss and latency; `Reach` interprets them.
 
 mod book;
 mod packet;
@@ -20,38 +32,38 @@ use super::view::{self, Peer, View};
 use book::Book;
 use packet::{AROUND_LEN, Packet, SMALL_LEN};
 
-/// Time between two rounds.
+/// Interval between probe rounds.
 const ROUND: Duration = Duration::from_secs(1);
-/// Every so many rounds full packets are sent, too.
+/// Full-size overlay probes are sent once in this many rounds.
 const FULL_EVERY: u64 = 2;
-/// Peers asked in one round; with more of them they take turns.
+/// Maximum number of peers probed in one round.
 const ASKED_MAX: usize = 64;
-/// How long the port may be taken before it is tried again.
+/// Retry interval for binding the probe port.
 const BIND_EVERY: Duration = Duration::from_secs(5);
-/// Largest packet taken in: that of a tunnel over jumbo frames.
+/// Size of the receive buffer, enough for a tunnel over jumbo frames.
 const PACKET_MAX: usize = 9_216;
 
-/// Whom to ask.
+/// The peers to probe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Peers {
-    /// All nodes but this one.
+    /// All nodes except this one.
     pub others: BTreeMap<NodeId, PeerAddresses>,
-    /// Largest packet that the tunnel takes, bytes; 0 while there is none.
+    /// MTU of the plain tunnel, or 0 if it does not exist yet.
     pub tunnel_mtu: u32,
 }
 
-/// Where a peer is.
+/// The addresses at which a peer is probed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerAddresses {
-    /// Its host's.
+    /// Host address.
     pub host: Ipv4Addr,
-    /// In the overlay.
+    /// Overlay address.
     pub overlay: Ipv4Addr,
-    /// Inside of WireGuard; none unless both have a key there.
+    /// Address inside WireGuard. `None` unless both nodes have a key.
     pub sealed: Option<Ipv4Addr>,
 }
 
-/// What the probes found so far. Cheap to clone.
+/// Handle to the prober and its results. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Probes(Arc<Shared>);
 
@@ -75,7 +87,7 @@ impl Default for Probes {
 }
 
 impl Peers {
-    /// All nodes of a view but its own.
+    /// Collects the other nodes in a view.
     #[must_use]
     pub fn of(view: &View, tunnel_mtu: u32) -> Self {
         let own = view.this().and_then(|this| this.key);
@@ -100,13 +112,13 @@ impl Peers {
 }
 
 impl Probes {
-    /// How every peer is reached now.
+    /// Returns the current reachability of every peer.
     #[must_use]
     pub fn reaches(&self) -> Vec<Reach> {
         self.book().reaches(self.now_us())
     }
 
-    /// Hosts of the nodes that are not reached as they should be.
+    /// Returns the host addresses of the peers with a connectivity problem.
     #[must_use]
     pub fn troubled(&self) -> BTreeSet<Ipv4Addr> {
         let reaches = self.reaches();
@@ -116,7 +128,7 @@ impl Probes {
         hosts.map(|peer| peer.host).collect()
     }
 
-    /// Why nothing is asked; none when all is well.
+    /// Returns the reason why probing is not running, if it is not.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         self.0
@@ -126,7 +138,7 @@ impl Probes {
             .clone()
     }
 
-    /// Largest packet that this node's tunnel takes, bytes; 0 while there is none.
+    /// Returns the MTU of this node's plain tunnel, or 0 if it does not exist yet.
     #[must_use]
     pub fn tunnel_mtu(&self) -> u32 {
         self.0.peers.borrow().tunnel_mtu
@@ -144,7 +156,7 @@ impl Probes {
         *self.0.problem.lock().unwrap_or_else(PoisonError::into_inner) = words;
     }
 
-    /// Says whom to ask from now on.
+    /// Sets the peers to probe.
     pub fn show(&self, peers: Peers) {
         self.0.peers.send_if_modified(|known| {
             let changed = *known != peers;
@@ -153,7 +165,7 @@ impl Probes {
         });
     }
 
-    /// Asks and answers for as long as the future lives. A port that is taken is tried again.
+    /// Sends and answers probes until the future is dropped. Retries if the port is in use.
     pub async fn run(&self) {
         self.run_at(SocketAddr::from((Ipv4Addr::UNSPECIFIED, PROBE_PORT)))
             .await;
@@ -178,7 +190,7 @@ impl Probes {
         }
     }
 
-    /// Until the socket fails.
+    /// Runs the probe loop on a bound socket. Never returns.
     async fn serve(&self, socket: &UdpSocket) {
         let port = socket.local_addr().map_or(PROBE_PORT, |at| at.port());
         let mut rounds = tokio::time::interval(ROUND);
@@ -192,7 +204,7 @@ impl Probes {
                     round += 1;
                 }
                 came = socket.recv_from(&mut buffer) => {
-                    // The kernel's word about an earlier packet that found nobody is no reason to stop.
+                    // A receive error may only report an ICMP error for an earlier packet, so keep going.
                     let Ok((length, from)) = came else { continue };
                     let known = allowed(&self.0.peers.borrow());
                     self.take(socket, &known, &buffer[..length], from).await;
@@ -228,7 +240,7 @@ impl Probes {
 
     async fn ask(&self, socket: &UdpSocket, (id, way): (NodeId, Way), to: (Ipv4Addr, u16), len: usize) {
         let number = self.book().ask(id, way, self.now_us());
-        // One that cannot be sent is one without an answer.
+        // A probe that cannot be sent counts as lost.
         socket
             .send_to(&Packet::Question(number).bytes(len), to)
             .await
@@ -241,7 +253,7 @@ impl Probes {
         }
         match Packet::read(bytes) {
             Some(Packet::Question(number)) => {
-                // Whoever asked asks again.
+                // A send error is ignored, because the peer will probe again.
                 socket
                     .send_to(&Packet::Answer(number).bytes(bytes.len()), from)
                     .await
@@ -253,19 +265,20 @@ impl Probes {
     }
 }
 
-/// Bytes of a probe that fill a packet of that size.
+/// Returns the UDP payload length that fills a packet of this MTU.
 fn fits(mtu: u32) -> usize {
     usize::try_from(mtu).unwrap_or(0).saturating_sub(AROUND_LEN)
 }
 
-/// The peers of a round.
+/// Returns the peers to probe in a round.
 fn in_turn(peers: &Peers, round: u64) -> impl Iterator<Item = (&NodeId, &PeerAddresses)> {
     let rounds = peers.others.len().div_ceil(ASKED_MAX).max(1);
     let first = usize::try_from(round).unwrap_or(0) % rounds * ASKED_MAX;
     peers.others.iter().skip(first).take(ASKED_MAX)
 }
 
-/// Who is answered: nobody else learns that there is something, or has it send packets.
+/// Returns the source addresses that get a reply. Other hosts can neither discover the service nor use it as
+/// a reflector.
 fn allowed(peers: &Peers) -> BTreeSet<IpAddr> {
     let addresses = peers.others.values();
     let addresses = addresses.flat_map(|peer| [Some(peer.host), Some(peer.overlay), peer.sealed]);

@@ -1,4 +1,4 @@
-//! Probes over real sockets of this machine, where every address of 127.0.0.0/8 is a host.
+//! Tests the probes over real sockets, with loopback addresses as hosts.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket as StdSocket};
 use std::time::Duration;
@@ -14,7 +14,7 @@ fn id(n: u64) -> NodeId {
     NodeId::new(Timestamp::from_ms(n), 0)
 }
 
-/// The host of a peer is 127.0.N.1, its overlay address 127.0.N.2.
+/// Returns a peer with the host address `127.0.n.1` and the overlay address `127.0.n.2`.
 fn peer(n: u8) -> PeerAddresses {
     PeerAddresses {
         host: Ipv4Addr::new(127, 0, n, 1),
@@ -35,7 +35,7 @@ async fn until(probes: &Probes, what: &str, fits: impl Fn(&Reach) -> bool) -> Re
 
 #[tokio::test]
 async fn peers_are_asked_on_every_way_and_silent_ways_are_named() {
-    // The peer answers for its host alone: nothing comes back through the overlay.
+    // The peer replies only on its host address, so overlay probes are lost.
     let free = StdSocket::bind("127.0.0.1:0")
         .expect("a port")
         .local_addr()

@@ -1,5 +1,8 @@
-//! Our table of nftables: its static chains, and all that changes as elements of sets and maps. Pure.
-//! The whole table is written here as it is given to `nft`; nothing here runs it.
+//! Builds the desired nftables table from a view, without running `nft`.
+//!
+//! The static chains match packets against sets and maps, which hold the cluster state. Each virtual IP and
+//! published port with ready tasks also gets a chain with one DNAT rule, which picks a random address from a
+//! pool.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,41 +18,42 @@ use super::table::{Chain, Kind, Pool, Set};
 pub use super::table::{Change, FoundChain, FoundRuleset, Ruleset};
 use super::view::{self, EndpointState, Inside, Outside, Secrecy, View};
 
-/// Blocks of the networks and of the overlay.
+/// Subnets of the networks and of the overlay.
 const SUBNETS: Kind = Kind::ranges("address");
-/// What the tasks behind a bridge may call by address.
+/// For each bridge, the subnet that its tasks may reach directly.
 const OWN: Kind = Kind::ranges("ifname . address");
-/// Bridges whose tasks reach nothing outside of their network.
+/// Bridges of internal networks, from which tasks cannot reach other destinations.
 const CLOSED: Kind = Kind::set("ifname");
-/// This node's addresses on its bridges.
+/// This node's gateway address on each bridge.
 const GATEWAYS: Kind = Kind::set("ifname . address");
-/// Addresses of tasks that open no connection from there.
+/// Task addresses that may reply but not open connections.
 const ANSWERING: Kind = Kind::set("address");
-/// Addresses of the other nodes' hosts.
+/// Host addresses of the other nodes.
 const PEERS: Kind = Kind::set("address");
-/// From a node's link address to its mark.
+/// Maps a peer's MAC address to its connection mark.
 const ENTRIES: Kind = Kind::map("ether_addr", "mark");
-/// What virtual IPs are for.
+/// Protocols that virtual IPs balance.
 const TRANSPORTS: Kind = Kind::set("inet_proto");
 /// All virtual IPs.
 const VIRTUAL: Kind = Kind::set("address");
-/// Virtual IPs with ready tasks.
+/// Maps each virtual IP with ready tasks to its DNAT chain.
 const BALANCED: Kind = Kind::map("address", "verdict");
-/// Tasks of this node as pairs of the same address: who calls its own service and is chosen itself.
+/// Each local task address paired with itself. Matches hairpin connections, where a task calls its own
+/// service and is picked.
 const SELVES: Kind = Kind::set("address . address");
-/// Ports of the mesh on all addresses: all of them, and those with ready tasks.
+/// Ports published on all addresses: the set of all of them, then the map of those with ready tasks.
 const CLAIMED: Kind = Kind::set("inet_proto . inet_service");
 const OPEN: Kind = Kind::map("inet_proto . inet_service", "verdict");
-/// The same on one address.
+/// The same set and map for ports published on one address.
 const CLAIMED_AT: Kind = Kind::set("address . inet_proto . inet_service");
 const OPEN_AT: Kind = Kind::map("address . inet_proto . inet_service", "verdict");
 
-/// Bridges with what they hold for containers started by hand.
+/// For each bridge, the address block of standalone containers.
 const BY_HAND: Kind = Kind::ranges("ifname . address");
-/// Whom such a container asks for names when it was not told otherwise.
+/// The default resolver of standalone containers.
 const RESOLVERS: Kind = Kind::set("address");
 
-/// The table of one family as it should be on a node with this view.
+/// Builds the desired table for one IP family.
 #[must_use]
 pub fn of(view: &View, side: Side) -> Ruleset {
     let pools = pools(view, side);
@@ -78,7 +82,7 @@ pub fn of(view: &View, side: Side) -> Ruleset {
         let Some(ready) = published.get(&service) else {
             continue;
         };
-        // `nft` takes no name that begins with a digit.
+        // `nft` rejects names that start with a digit.
         let (name, members) = match port.prefer {
             Some(Prefer::Local) if !ready.near.is_empty() => (format!("near-{service}"), &ready.near),
             _ => (mesh_pool_name(service, ready, &pools), &ready.all),
@@ -102,7 +106,7 @@ fn virtual_ips(view: &View) -> impl Iterator<Item = (ServiceId, NetworkId, Ipv4A
     })
 }
 
-/// Ports that this node answers on with addresses of that family.
+/// Returns the ports that this node publishes in an IP family.
 pub(super) fn mesh(view: &View, family: Family) -> impl Iterator<Item = (ServiceId, &IngressPort)> {
     let ports = view
         .services
@@ -112,13 +116,14 @@ pub(super) fn mesh(view: &View, family: Family) -> impl Iterator<Item = (Service
     ports.filter(move |(_, port)| port.published_port != 0 && port.host_ip.is_none_or(answers))
 }
 
-/// The one address that a port is bound to; none when it answers on all of its family.
+/// Returns the address that a port is bound to, or `None` if it uses all addresses.
 fn bound_to(port: &IngressPort) -> Option<IpAddr> {
     port.host_ip.filter(|at| !at.is_unspecified())
 }
 
 impl Ruleset {
-    /// The same, with names for containers that were started by hand and ask this resolver.
+    /// Redirects the DNS queries that standalone containers send to this resolver, so that they can resolve
+    /// cluster names.
     #[must_use]
     pub fn with_resolver(mut self, resolver: Option<Ipv4Addr>) -> Self {
         if let Some(address) = resolver {
@@ -129,10 +134,10 @@ impl Ruleset {
 }
 
 impl Ruleset {
-    /// The same; connections to tasks that are over are forgotten soon where the kernel can be told so.
+    /// Expires the conntrack entries of closed connections to tasks quickly, if the kernel supports that.
     ///
-    /// The Engine lists what is remembered of a container that ends, and has it forgotten some time later. A client that
-    /// has used the port of such a connection again meanwhile would lose its new one.
+    /// When a container stops, the Engine lists its conntrack entries and deletes them some time later. A
+    /// client that has reused the port of such an entry in between would lose its new connection.
     #[must_use]
     pub fn with_memory(mut self, memory: Memory) -> Self {
         if memory == Memory::Settable {
@@ -147,7 +152,8 @@ impl Ruleset {
 
 type Members = BTreeMap<(ServiceId, NetworkId), BTreeSet<IpAddr>>;
 
-/// Who gets the new connections of a service on a network; services without ready tasks are left out.
+/// Returns the addresses of the ready tasks, by service and network. Services without ready tasks are
+/// omitted.
 fn pools(view: &View, side: Side) -> Members {
     let mut pools = Members::new();
     let ready = view.endpoints.values();
@@ -160,17 +166,18 @@ fn pools(view: &View, side: Side) -> Members {
     pools
 }
 
-/// Who may get the new connections of a service's published ports.
+/// The ready tasks behind a service's published ports.
 #[derive(Default)]
 struct Ready {
     all: BTreeSet<IpAddr>,
-    /// Those on this node.
+    /// The tasks on this node.
     near: BTreeSet<IpAddr>,
-    /// The network of one of them: of all, but in an update that changes it.
+    /// The network of one of the tasks. All tasks share it, except during an update that changes it.
     network: Option<NetworkId>,
 }
 
-/// Each ready task on the network with its own way out, which an update may change.
+/// Collects each ready task's address on the network that has its default route. That network can differ
+/// between tasks during an update.
 fn published(view: &View, side: Side) -> BTreeMap<ServiceId, Ready> {
     let mut published = BTreeMap::<ServiceId, Ready>::new();
     let ready = view.endpoints.values();
@@ -188,11 +195,12 @@ fn published(view: &View, side: Side) -> BTreeMap<ServiceId, Ready> {
 }
 
 fn pool_name(service: ServiceId, network: NetworkId) -> String {
-    // `nft` takes no name that begins with a digit.
+    // `nft` rejects names that start with a digit.
     format!("pool-{service}-{network}")
 }
 
-/// The pool of the virtual IP where that holds the same: the kernel finds a set by walking along all of them.
+/// Returns the pool name for a service's published ports. It reuses the virtual IP's pool if the members are
+/// equal, because the kernel looks up sets with a linear search.
 fn mesh_pool_name(service: ServiceId, ready: &Ready, pools: &Members) -> String {
     let is_same = |network: &NetworkId| pools.get(&(service, *network)) == Some(&ready.all);
     match ready.network.filter(is_same) {
@@ -205,10 +213,11 @@ fn goto(chain: &str) -> String {
     format!("goto {chain}")
 }
 
-/// One rule: new connections of these protocols go to any of the members, there to a port of theirs where one is said.
-/// The number of members is all of it that changes.
+/// Builds a chain with one rule, which DNATs new connections to a random pool member and optionally to
+/// another port. Only the member count in the rule ever changes.
 ///
-/// The protocols are a set with a name: the kernel searches all sets of a table for a name for each that has none.
+/// Several protocols must be given as a named set. For each anonymous set, the kernel searches all sets of
+/// the table for a free name.
 fn spread(family: Family, (pool, members): (&str, usize), (protocols, port): (&str, &str)) -> Chain {
     let to = format!("numgen random mod {members} map @{pool}{port}");
     Chain::plain([format!("meta l4proto {protocols} dnat {} to {to}", family.word())])
@@ -219,7 +228,7 @@ fn key(port: &IngressPort) -> String {
     bound_to(port).map_or(key.clone(), |address| format!("{address} . {key}"))
 }
 
-/// Sets whose elements are the view itself; those of ready services are added by `of`.
+/// Builds the sets that follow directly from the view. `of` adds the elements for services with ready tasks.
 fn sets(view: &View, side: Side) -> BTreeMap<String, Set> {
     let text = |address: Ipv4Addr| (side.address(address).to_string(), None);
     let subnets = view.networks.values().map(|network| network.subnet);
@@ -282,7 +291,7 @@ fn sets(view: &View, side: Side) -> BTreeMap<String, Set> {
     sets.map(|(name, set)| (name.to_owned(), set)).collect()
 }
 
-/// Those about our bridges.
+/// Builds the sets that are keyed by bridge.
 fn of_bridges(view: &View, side: Side) -> [(&'static str, Set); 4] {
     let own = view.networks.iter();
     let own = own.filter(|(_, network)| network.inside == Inside::Together);
@@ -312,7 +321,8 @@ fn of_bridges(view: &View, side: Side) -> [(&'static str, Set); 4] {
     ]
 }
 
-/// Tasks of this node that are on a network of lone tasks beside networks of their own: only published ports lead there.
+/// Returns the addresses of local tasks on an isolated network, for tasks that also have another network.
+/// Such an address serves only published ports.
 fn answering(view: &View) -> impl Iterator<Item = Ipv4Addr> {
     let beside = view::own(view).filter(|(_, end)| end.addresses.len() > 1);
     let addresses = beside.flat_map(|(_, end)| &end.addresses);

@@ -115,7 +115,7 @@ fn lone_tasks_reach_their_gateway_and_no_other_task() {
     assert!(of(&with, Side::V4).sets["answering"].elements.is_empty());
 }
 
-/// The table of IPv6 of a view.
+/// Builds the IPv6 table for a view.
 fn of_six(with: &View) -> Ruleset {
     let (side, dual) = view::dual(with).expect("a dual network");
     of(&dual, side)

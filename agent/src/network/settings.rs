@@ -1,38 +1,40 @@
-//! Settings of the kernel that matter to a node of the cluster: paths below `/proc/sys` and their values. Pure.
+//! The sysctl values that a cluster node needs, by path below `/proc/sys`.
 
 use std::collections::BTreeMap;
 
 use super::model::{Bridging, Lane, Local};
 
-/// Whether the host passes IPv6 packets on at all.
+/// The sysctl that enables IPv6 forwarding on the host.
 pub const FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 
-/// Those that matter for a node with these tunnels and bridges: path, and the value that we need.
+/// Returns the required IPv4 sysctls for these tunnels and the node's bridges.
 #[must_use]
 pub fn sysctls(local: &Local, lanes: &[Lane]) -> BTreeMap<String, String> {
     let mut wanted = vec![("net/ipv4/ip_forward".to_owned(), "1")];
     for device in lanes.iter().map(|lane| lane.device()) {
-        // A tunnel brings packets of clients whose own route leads elsewhere.
+        // Use loose reverse path filtering, because a tunnel carries packets from clients that are routed via
+        // another device.
         wanted.push((format!("net/ipv4/conf/{device}/rp_filter"), "2"));
         wanted.push((format!("net/ipv4/conf/{device}/route_localnet"), "1"));
     }
     for bridge in local.bridges.keys() {
-        // The node answers for the tasks of other nodes, and for isolated neighbours on the same bridge.
+        // The node answers ARP for remote tasks, and for isolated ports on the same bridge.
         wanted.push((format!("net/ipv4/conf/{bridge}/proxy_arp"), "1"));
         let neighbours = match local.bridging {
             Bridging::Plain => "1",
             Bridging::Filtered => "0",
         };
         wanted.push((format!("net/ipv4/conf/{bridge}/proxy_arp_pvlan"), neighbours));
-        // The kernel's default lets the first answer wait for up to 0.8 s.
+        // By default, the kernel delays a proxy ARP reply by up to 0.8 s.
         wanted.push((format!("net/ipv4/neigh/{bridge}/proxy_delay"), "0"));
-        // A local process that calls 127.0.0.1:PORT reaches tasks; the ruleset keeps tasks from 127.0.0.1.
+        // Lets local processes reach tasks at `127.0.0.1:PORT`. The ruleset blocks traffic from tasks to
+        // `127.0.0.1`.
         wanted.push((format!("net/ipv4/conf/{bridge}/route_localnet"), "1"));
     }
     owned(wanted)
 }
 
-/// The same for IPv6, with those of the bridges that carry it.
+/// Returns the required IPv6 sysctls for these tunnels and dual-stack bridges.
 #[must_use]
 pub fn sysctls6<'a>(
     local: &Local,
@@ -40,7 +42,7 @@ pub fn sysctls6<'a>(
     bridges: impl Iterator<Item = &'a String>,
 ) -> BTreeMap<String, String> {
     let mut wanted = vec![(FORWARDING.to_owned(), "1")];
-    // A host that passes packets on takes no word from routers, unless it is told to.
+    // With forwarding enabled, a device ignores router advertisements unless `accept_ra` is 2.
     for device in &local.deaf {
         wanted.push((accept_ra(device), "2"));
     }
@@ -50,7 +52,7 @@ pub fn sysctls6<'a>(
     }
     for bridge in bridges {
         wanted.push((format!("net/ipv6/conf/{bridge}/disable_ipv6"), "0"));
-        // A task is no router.
+        // Router advertisements from tasks must be ignored.
         wanted.push((accept_ra(bridge), "0"));
         wanted.push((format!("net/ipv6/conf/{bridge}/forwarding"), "1"));
         wanted.push((format!("net/ipv6/conf/{bridge}/proxy_ndp"), "1"));
@@ -59,7 +61,8 @@ pub fn sysctls6<'a>(
     owned(wanted)
 }
 
-/// The setting that says whether a device takes routes from the routers on its link: 1 while the host passes nothing on.
+/// Returns the path of a device's `accept_ra` sysctl. The value 1 accepts router advertisements only while
+/// forwarding is off.
 #[must_use]
 pub fn accept_ra(device: &str) -> String {
     format!("net/ipv6/conf/{device}/accept_ra")

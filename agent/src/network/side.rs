@@ -1,5 +1,7 @@
-//! The two families of IP addresses, and where the cluster's addresses have their place in each. Pure.
-//! Everything is counted out and told in IPv4; IPv6 addresses lie beside those.
+//! IP families, and the mapping of cluster addresses into each.
+//!
+//! The cluster allocates and distributes only IPv4 addresses. An IPv6 address is derived by embedding the
+//! IPv4 address in the cluster's prefix.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use shoal_proto::prefix::Prefix;
 use shoal_proto::subnet::Subnet;
 
-/// A family of addresses.
+/// An IP address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// IPv4.
@@ -17,10 +19,10 @@ pub enum Family {
 }
 
 impl Family {
-    /// Both.
+    /// Both families.
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
-    /// The family of an address.
+    /// Returns the family of an address.
     #[must_use]
     pub const fn of(address: IpAddr) -> Self {
         match address {
@@ -29,7 +31,7 @@ impl Family {
         }
     }
 
-    /// As `nft` calls its tables and the header of its packets.
+    /// Returns the `nft` keyword for the family's tables and packet header.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -38,7 +40,7 @@ impl Family {
         }
     }
 
-    /// As `nft` calls the type of its addresses.
+    /// Returns the `nft` type of the family's addresses.
     #[must_use]
     pub const fn address_type(self) -> &'static str {
         match self {
@@ -47,7 +49,7 @@ impl Family {
         }
     }
 
-    /// What never leaves a host, as `nft` writes it.
+    /// Returns the loopback range in `nft` syntax.
     #[must_use]
     pub const fn loopback(self) -> &'static str {
         match self {
@@ -56,7 +58,7 @@ impl Family {
         }
     }
 
-    /// All of its addresses.
+    /// Returns the prefix that contains all addresses, as used by a default route.
     #[must_use]
     pub const fn everywhere(self) -> Block {
         let first = match self {
@@ -67,17 +69,17 @@ impl Family {
     }
 }
 
-/// The cluster's addresses in one family.
+/// Maps the cluster's IPv4 addresses into one family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
-    /// As they were given out.
+    /// Addresses are used as allocated.
     V4,
-    /// Beside those, in this prefix.
+    /// Addresses are embedded in this prefix.
     V6(Prefix),
 }
 
 impl Side {
-    /// Its family.
+    /// Returns the target family.
     #[must_use]
     pub const fn family(self) -> Family {
         match self {
@@ -86,7 +88,7 @@ impl Side {
         }
     }
 
-    /// An address on this side.
+    /// Maps an address into this family.
     #[must_use]
     pub fn address(self, of: Ipv4Addr) -> IpAddr {
         match self {
@@ -95,7 +97,7 @@ impl Side {
         }
     }
 
-    /// A subnet on this side.
+    /// Maps a subnet into this family.
     #[must_use]
     pub fn block(self, of: Subnet) -> Block {
         match self {
@@ -111,24 +113,24 @@ impl Side {
         }
     }
 
-    /// One address alone, as a block.
+    /// Maps an address to a host prefix (`/32` or `/128`) in this family.
     #[must_use]
     pub fn single(self, of: Ipv4Addr) -> Block {
         self.block(Subnet::around(of, 32).expect("32 is a length"))
     }
 }
 
-/// Addresses that share their first bits.
+/// An IPv4 or IPv6 prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Block {
-    /// The first of them.
+    /// The network address.
     pub first: IpAddr,
-    /// How many bits they share.
+    /// The prefix length.
     pub length: u8,
 }
 
 impl Block {
-    /// Whether an address is one of them.
+    /// Returns whether the prefix contains the address.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
         let beyond = |bits: u8| u32::from(bits.saturating_sub(self.length));

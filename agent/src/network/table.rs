@@ -1,4 +1,9 @@
-//! A table of nftables as values: as it should be, as it is, the changes between, and their text. Pure.
+//! Data model of an nftables table: the desired and observed state, the changes between them, and their
+//! rendering as an `nft` script.
+//!
+//! `nft` lists rules in a different form than it was given, so rule text cannot be compared. Each rule
+//! therefore carries a fingerprint of its text as its comment, and chains are compared by these fingerprints.
+//! Sets and maps are compared element by element.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -6,69 +11,70 @@ use std::net::IpAddr;
 use super::ours::{TABLE, fnv};
 use super::side::Family;
 
-/// A table as it should be.
+/// The desired state of a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ruleset {
-    /// Which packets it sees.
+    /// IP family of the table.
     pub family: Family,
     /// Chains by name.
     pub chains: BTreeMap<String, Chain>,
     /// Sets and maps by name.
     pub sets: BTreeMap<String, Set>,
-    /// Maps from 0, 1, 2 … to addresses, by name; who has which number is not said.
+    /// Load-balancing pools by name. Each becomes a map from consecutive indexes to addresses; the indexes
+    /// are assigned when the changes are computed.
     pub pools: BTreeMap<String, Pool>,
-    /// How long connections are remembered, by name.
+    /// Names of the `ct timeout` objects.
     pub memories: BTreeSet<String>,
 }
 
-/// A table as it is.
+/// The observed state of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FoundRuleset {
     /// Chains by name.
     pub chains: BTreeMap<String, FoundChain>,
-    /// Sets and maps by name, and how they were declared; pools are among them.
+    /// Declared type and elements of each set and map, including pools, by name.
     pub sets: BTreeMap<String, (String, Elements)>,
-    /// How long connections are remembered, by name; what they say is not looked at.
+    /// Names of the `ct timeout` objects. Their policies are not compared.
     pub memories: BTreeSet<String>,
 }
 
-/// Keys, and what each leads to in a map.
+/// The keys of a set, or the keys and values of a map.
 pub type Elements = BTreeMap<String, Option<String>>;
 
-/// A chain.
+/// The desired state of a chain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Chain {
-    /// Where the kernel enters it, if it does.
+    /// The hook of a base chain, or `None` for a regular chain.
     pub base: Option<Base>,
-    /// Its rules in order.
+    /// The rules, in order.
     pub rules: Vec<Rule>,
 }
 
-/// A chain as it is: of its rules, only the seals.
+/// The observed state of a chain. Rules are represented by their fingerprints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FoundChain {
-    /// As `Base::text` says it.
+    /// The hook, in the format of `Base::text`.
     pub base: Option<String>,
-    /// One for each rule; empty for a rule that has none.
+    /// One fingerprint per rule. It is empty if the rule has no comment.
     pub seals: Vec<String>,
 }
 
-/// Where the kernel enters a chain.
+/// Type, hook and priority of a base chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Base {
     /// `filter` or `nat`.
     pub kind: &'static str,
-    /// Such as `prerouting`.
+    /// The netfilter hook, such as `prerouting`.
     pub hook: &'static str,
-    /// Place among all chains at that hook.
+    /// Priority among the chains on that hook. Lower values run first.
     pub priority: i32,
 }
 
-/// A rule in the words of `nft`.
+/// A rule in `nft` syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule(String);
 
-/// What the keys and values of a set are.
+/// The key and value types of a set or map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kind {
     key: &'static str,
@@ -85,52 +91,52 @@ enum Ranges {
 /// A set or map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Set {
-    /// What it holds.
+    /// Key and value types.
     pub kind: Kind,
-    /// Its elements.
+    /// Keys, with their values in a map.
     pub elements: Elements,
 }
 
-/// Addresses that take turns.
+/// The addresses that connections are balanced across.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pool(pub BTreeSet<IpAddr>);
 
-/// Both sides are done after a second, or one refused: the numbers of seconds.
+/// Conntrack timeout policy: one second for connections that were closed or reset.
 const MEMORY: &str = "policy = { time_wait : 1, close : 1 };";
 
-/// What a pool is to `nft`.
+/// The map type of a pool.
 pub const POOL: Kind = Kind::map("integer", ADDRESS);
 
-/// Stands for the type of the family's addresses in a kind.
+/// Placeholder in a set type for the address type of the table's family.
 const ADDRESS: &str = "address";
 
-/// One line for `nft`.
+/// A single change to a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Makes the table.
+    /// Creates the table.
     AddTable,
-    /// Removes it with all that is in it.
+    /// Deletes the table and its contents.
     RemoveTable,
-    /// Makes a rule of how long TCP connections that are over are remembered, which rules refer to.
+    /// Creates a `ct timeout` object for closed TCP connections, which rules can refer to.
     AddMemory(String),
-    /// Makes a set or map.
+    /// Creates a set or map.
     AddSet(String, Kind),
-    /// Removes one that nothing uses.
+    /// Deletes a set or map, which must be unused.
     RemoveSet(String),
-    /// Makes an empty chain.
+    /// Creates an empty chain.
     AddChain(String, Option<Base>),
-    /// Empties a chain and gives it these rules.
+    /// Replaces all rules of a chain.
     FillChain(String, Vec<Rule>),
-    /// Removes a chain that nothing uses.
+    /// Deletes a chain, which must be unused.
     RemoveChain(String),
-    /// Adds an element: set, key, value.
+    /// Adds an element, given the set, key and value.
     AddElement(String, String, Option<String>),
-    /// Removes one: set, key.
+    /// Deletes an element, given the set and key.
     RemoveElement(String, String),
 }
 
 impl Ruleset {
-    /// Adds an element to a set, which is made if need be.
+    /// Adds an element to a set, creating the set if needed.
     pub fn element(&mut self, set: &str, kind: Kind, element: (String, Option<String>)) {
         let set = self.sets.entry(set.to_owned());
         let set = set.or_insert_with(|| Set::of(kind, []));
@@ -139,7 +145,7 @@ impl Ruleset {
 }
 
 impl Chain {
-    /// A chain that others jump to.
+    /// Creates a regular chain, which other chains jump to.
     pub fn plain(rules: impl IntoIterator<Item = String>) -> Self {
         Self {
             base: None,
@@ -147,7 +153,7 @@ impl Chain {
         }
     }
 
-    /// A chain that the kernel enters.
+    /// Creates a base chain, which is attached to a hook.
     pub fn base(base: Base, rules: impl IntoIterator<Item = String>) -> Self {
         Self {
             base: Some(base),
@@ -155,7 +161,7 @@ impl Chain {
         }
     }
 
-    /// How it looks when it is as it should be.
+    /// Returns the observed state that this chain has once it is applied.
     #[must_use]
     pub fn found(&self) -> FoundChain {
         FoundChain {
@@ -166,7 +172,7 @@ impl Chain {
 }
 
 impl Base {
-    /// One text for all of it, made from what `nft` lists too.
+    /// Returns a canonical text for comparison with the output of `nft`.
     #[must_use]
     pub fn text(&self) -> String {
         format!("{} {} {}", self.kind, self.hook, self.priority)
@@ -178,7 +184,8 @@ impl Rule {
         Self(text)
     }
 
-    /// Short for its text; kept as the rule's comment, because `nft` lists rules in other words than it was given.
+    /// Returns a hash of the rule's text. It is stored as the rule's comment, because `nft` lists rules in a
+    /// different form than it was given.
     #[must_use]
     pub fn seal(&self) -> String {
         format!("{:016x}", fnv(&self.0))
@@ -186,7 +193,7 @@ impl Rule {
 }
 
 impl Kind {
-    /// Keys alone.
+    /// Returns the type of a plain set.
     #[must_use]
     pub const fn set(key: &'static str) -> Self {
         Self {
@@ -196,7 +203,7 @@ impl Kind {
         }
     }
 
-    /// Keys that may be blocks of addresses.
+    /// Returns the type of an interval set, in which keys may be prefixes.
     #[must_use]
     pub const fn ranges(key: &'static str) -> Self {
         Self {
@@ -206,7 +213,7 @@ impl Kind {
         }
     }
 
-    /// Keys that lead to values.
+    /// Returns the type of a map.
     #[must_use]
     pub const fn map(key: &'static str, value: &'static str) -> Self {
         Self {
@@ -216,7 +223,7 @@ impl Kind {
         }
     }
 
-    /// One text for all of it, made from what `nft` lists too.
+    /// Returns a canonical text for comparison with the output of `nft`.
     #[must_use]
     pub fn text(&self, family: Family) -> String {
         let text = kind_text(self.key, self.value, self.ranges == Ranges::Yes);
@@ -225,7 +232,7 @@ impl Kind {
 
     fn declaration(&self, family: Family) -> String {
         let mut text = match self.value {
-            // A bare integer has no size; the generator's type has.
+            // A plain `integer` key has no size, so use the type of `numgen`.
             Some(value) if self.key == POOL.key && Some(value) == POOL.value => {
                 return format!("{{ typeof numgen inc mod 2 : {} daddr; }}", family.word());
             }
@@ -240,7 +247,7 @@ impl Kind {
     }
 }
 
-/// The text of a kind that was read.
+/// Formats a set type in the canonical form of `Kind::text`.
 pub(super) fn kind_text(key: &str, value: Option<&str>, ranges: bool) -> String {
     let value = value.map(|value| format!(" : {value}")).unwrap_or_default();
     let ranges = if ranges { " ranges" } else { "" };
@@ -248,7 +255,7 @@ pub(super) fn kind_text(key: &str, value: Option<&str>, ranges: bool) -> String 
 }
 
 impl Set {
-    /// A set with elements.
+    /// Creates a set with these elements.
     pub fn of(kind: Kind, elements: impl IntoIterator<Item = (String, Option<String>)>) -> Self {
         Self {
             kind,
@@ -257,7 +264,7 @@ impl Set {
     }
 }
 
-/// The changes to the table of a family in the language of `nft`, to be read from a file: one transaction.
+/// Renders the changes as an `nft -f` script, which runs as one transaction.
 #[must_use]
 pub fn script(family: Family, changes: &[Change]) -> String {
     let table = format!("{} {TABLE}", family.word());
@@ -265,7 +272,7 @@ pub fn script(family: Family, changes: &[Change]) -> String {
     let mut open: Option<(&str, &str)> = None;
     for change in changes {
         let element = element(change);
-        // Elements of one set that follow each other share a line: thousands of them are read at once.
+        // Consecutive elements of a set share one line, so that `nft` reads thousands of them as one command.
         let same = open.is_some() && open == element.as_ref().map(|(verb, set, _)| (*verb, *set));
         if open.is_some() && !same {
             text.push_str(" }\n");
@@ -285,7 +292,7 @@ pub fn script(family: Family, changes: &[Change]) -> String {
     text
 }
 
-/// Verb, set and text of a change to an element.
+/// Returns the verb, set name and element text if the change affects an element.
 fn element(change: &Change) -> Option<(&'static str, &str, String)> {
     match change {
         Change::AddElement(set, key, None) => Some(("add", set, key.clone())),

@@ -1,13 +1,14 @@
-//! From a table of nftables as it should be and as it is to the transactions between. Pure.
+//! Computes the nftables transactions that turn an observed table into the desired one.
 //!
-//! One endpoint more or less is one or two elements and one rule, whatever else is in the table.
+//! Adding or removing an endpoint changes one or two elements and one rule, regardless of the size of the
+//! table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::table::{Change, Elements, FoundRuleset, POOL, Pool, Ruleset};
 
-/// At most two transactions: what is needed, then the removal of what nothing uses any more. (Old kernels do not see in
-/// one transaction that a chain's last use has gone.)
+/// Returns at most two transactions. The first adds and updates objects, and the second deletes unused ones.
+/// Old kernels cannot delete a chain in the transaction that removes its last reference.
 #[must_use]
 pub(super) fn difference(desired: Option<&Ruleset>, found: Option<&FoundRuleset>) -> Vec<Vec<Change>> {
     let Some(desired) = desired else {
@@ -18,7 +19,7 @@ pub(super) fn difference(desired: Option<&Ruleset>, found: Option<&FoundRuleset>
     let found = match found {
         Some(found) if fits(desired, found) => found,
         Some(_) => {
-            // Declared by another version, or by hand: made anew, in the same moment.
+            // Another version or an administrator declared the table differently. Recreate it atomically.
             first.extend([Change::RemoveTable, Change::AddTable]);
             &empty
         }
@@ -36,7 +37,7 @@ pub(super) fn difference(desired: Option<&Ruleset>, found: Option<&FoundRuleset>
         .collect()
 }
 
-/// True when all that is there under a name of ours can stay.
+/// Returns whether all existing sets and chains with a desired name have the desired type and hook.
 fn fits(desired: &Ruleset, found: &FoundRuleset) -> bool {
     let sets = desired.sets.iter().map(|(name, set)| (name, set.kind));
     let pools = desired.pools.keys().map(|name| (name, POOL));
@@ -94,7 +95,8 @@ fn set_elements(changes: &mut Vec<Change>, set: &str, desired: &Elements, found:
     changes.extend(new.map(|(key, value)| Change::AddElement(set.to_owned(), key.clone(), value.clone())));
 }
 
-/// Numbers for the members of a pool: who has one below the count of members keeps it, the others fill the gaps.
+/// Assigns the indexes `0..n` to the members of a pool. Members keep their current index if it is still in
+/// range, and the others fill the gaps.
 fn seats(pool: &Pool, found: &Elements) -> Elements {
     let mut waiting: BTreeSet<String> = pool.0.iter().map(ToString::to_string).collect();
     let count = waiting.len();
@@ -117,7 +119,7 @@ fn seats(pool: &Pool, found: &Elements) -> Elements {
         .collect()
 }
 
-/// Chains and sets that the table should not have.
+/// Returns the changes that delete unwanted chains and sets.
 fn leftovers(desired: &Ruleset, found: &FoundRuleset) -> Vec<Change> {
     let chains = found.chains.keys();
     let chains: Vec<_> = chains
@@ -125,7 +127,7 @@ fn leftovers(desired: &Ruleset, found: &FoundRuleset) -> Vec<Change> {
         .collect();
     let sets = found.sets.keys();
     let sets = sets.filter(|name| !desired.sets.contains_key(*name) && !desired.pools.contains_key(*name));
-    // All are emptied before the first goes: they may use each other.
+    // Flush all chains before deleting any, because they may refer to each other.
     let flush = chains
         .iter()
         .map(|name| Change::FillChain((*name).clone(), Vec::new()));

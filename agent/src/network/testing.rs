@@ -1,4 +1,4 @@
-//! Views of a node for tests, by hand and at random.
+//! View builders and proptest strategies for the network tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -31,17 +31,17 @@ pub(super) fn task(n: u16) -> TaskId {
     TaskId::new(Timestamp::from_ms(4), n.into())
 }
 
-/// Network `n` is 10.128.16n.0/20; node `k` has the block that begins with 10.128.16n+8.16k.
+/// Returns node `k`'s block on network `n`, `10.128.(16n+8).(16k)/28`. The network is `10.128.(16n).0/20`.
 pub(super) fn block(n: u8, k: u8) -> Subnet {
     Subnet::around([10, 128, n * 16 + 8, k * 16].into(), 28).expect("a length")
 }
 
-/// An address on network `n` for a task or a service.
+/// Returns a task or service address on network `n`.
 pub(super) fn address(n: u8, host: u8) -> Ipv4Addr {
     [10, 128, n * 16, host].into()
 }
 
-/// A cluster of that many nodes and networks, seen from node 1, without tasks.
+/// Returns node 1's view of a cluster without tasks. Network 2 is isolated and network 3 is internal.
 pub(super) fn view(nodes: u8, networks: u8) -> View {
     let peer = |k: u8| Peer {
         number: OverlayNumber::new(k.into()).expect("in range"),
@@ -79,7 +79,7 @@ pub(super) fn view(nodes: u8, networks: u8) -> View {
     }
 }
 
-/// Service `s`, made if need be.
+/// Returns service `s`, creating it if needed.
 pub(super) fn served(view: &mut View, s: u8) -> &mut Service {
     view.services.entry(service(s)).or_insert_with(|| Service {
         name: format!("s{s}"),
@@ -90,12 +90,12 @@ pub(super) fn served(view: &mut View, s: u8) -> &mut Service {
     })
 }
 
-/// The virtual IP of service `s` on network `n`.
+/// Gives service `s` a virtual IP on network `n`.
 pub(super) fn virtual_ip(view: &mut View, s: u8, n: u8) {
     served(view, s).addresses.insert(network(n), address(n, 10 + s));
 }
 
-/// A port of service `s`, led on network `n` to those of its tasks that are there already.
+/// Publishes a port of service `s`, and routes it to the service's existing tasks over network `n`.
 pub(super) fn publish(view: &mut View, s: u8, n: u8, port: IngressPort) {
     served(view, s).ports.push(port);
     let ends = view.endpoints.values_mut();
@@ -104,7 +104,7 @@ pub(super) fn publish(view: &mut View, s: u8, n: u8, port: IngressPort) {
     }
 }
 
-/// Task `t` of service `s` on network `n`, on node `k`.
+/// Adds or updates task `t` of service `s`, on network `n` and node `k`.
 pub(super) fn put(view: &mut View, (t, s, n, k): (u8, u8, u8, u8), state: EndpointState) {
     let publishes = !served(view, s).ports.is_empty();
     let new = Endpoint {
@@ -136,7 +136,7 @@ pub(super) fn port(published_port: u16) -> IngressPort {
     }
 }
 
-/// The bridges of a view on this node, each with that many ports.
+/// Returns host state with one bridge per network in the view, each with `ports` ports.
 pub(super) fn local(view: &View, ports: usize) -> Local {
     let bridges = view.networks.keys().map(|id| {
         let bridge = ours::bridge(*id);
@@ -156,7 +156,7 @@ pub(super) fn local(view: &View, ports: usize) -> Local {
     }
 }
 
-/// Makes network `n` an encrypted one, in which all nodes have a part.
+/// Encrypts network `n` and gives every node a key.
 pub(super) fn encrypt(view: &mut View, n: u8) {
     if let Some(of) = view.networks.get_mut(&network(n)) {
         of.secrecy = Secrecy::Encrypted;
@@ -166,15 +166,15 @@ pub(super) fn encrypt(view: &mut View, n: u8) {
     }
 }
 
-/// The prefix of clusters in tests.
+/// The cluster's IPv6 prefix in tests.
 pub(super) const PREFIX: &str = "fd12:3456:789a::/96";
 
-/// The IPv6 address of node `k`.
+/// Returns the IPv6 host address of node `k`.
 pub(super) fn host6(k: u16) -> Ipv6Addr {
     Ipv6Addr::new(0xfd99, 0, 0, 0, 0, 0, 0, k)
 }
 
-/// Makes network `n` one of IPv6 as well.
+/// Enables IPv6 on network `n` and on every node.
 pub(super) fn widen(view: &mut View, n: u8) {
     let prefix = Some(PREFIX.parse().expect("a prefix"));
     view.overlay.prefix = prefix;
@@ -186,7 +186,7 @@ pub(super) fn widen(view: &mut View, n: u8) {
     }
 }
 
-/// Any small cluster.
+/// Generates views of small clusters.
 pub(super) fn views() -> impl Strategy<Value = View> {
     let tasks = prop::collection::vec((0..12_u8, 1..4_u8, 1..4_u8, 1..5_u8, 0..2_u8), 0..12);
     let ports = prop::collection::vec((0..3_u8, 1..4_u8, 1..4_u8), 0..4);

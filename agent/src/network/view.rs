@@ -1,4 +1,5 @@
-//! What a node is told about the cluster's networks, and questions to it that only the agent asks.
+//! Re-exports the network view that the manager sends to each node, and adds the queries that only the agent
+//! needs.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -11,27 +12,28 @@ pub use shoal_proto::view::{
 use super::model::Lane;
 use super::side::Side;
 
-/// The other nodes that have a place in the overlay, and their addresses there.
+/// Returns the other nodes that have an overlay address, with that address.
 pub fn others(view: &View) -> impl Iterator<Item = (NodeId, &Peer, Ipv4Addr)> {
     let others = view.peers.iter().filter(|(id, _)| **id != view.node);
     others.filter_map(|(id, peer)| Some((*id, peer, peer.number.address_in(view.overlay.subnet)?)))
 }
 
-/// Networks that this node has a part of.
+/// Returns the networks in which this node has an address block.
 pub fn carried(view: &View) -> impl Iterator<Item = (NetworkId, &Network)> {
     let carried = view.networks.iter();
     let carried = carried.filter(|(_, network)| network.blocks.contains_key(&view.node));
     carried.map(|(id, network)| (*id, network))
 }
 
-/// Whether this node has a part in any encrypted network.
+/// Returns whether the view contains an encrypted network.
 #[must_use]
 pub fn seals(view: &View) -> bool {
     let mut networks = view.networks.values();
     networks.any(|network| network.secrecy == Secrecy::Encrypted)
 }
 
-/// The tunnel that packets of a network take. What is not known is not told on the open one.
+/// Returns the tunnel for a network's packets. An unknown network uses the encrypted tunnel, so that its
+/// traffic cannot leak.
 #[must_use]
 pub fn lane(view: &View, network: NetworkId) -> Lane {
     match view.networks.get(&network).map(|network| network.secrecy) {
@@ -40,7 +42,7 @@ pub fn lane(view: &View, network: NetworkId) -> Lane {
     }
 }
 
-/// The other nodes that have a key, and their addresses inside of WireGuard.
+/// Returns the other nodes that have a WireGuard key, with their addresses inside WireGuard.
 pub fn sealed_others(view: &View) -> impl Iterator<Item = (NodeId, &Peer, Ipv4Addr)> {
     let others = view.peers.iter().filter(|(id, _)| **id != view.node);
     others.filter_map(|(id, peer)| {
@@ -49,7 +51,7 @@ pub fn sealed_others(view: &View) -> impl Iterator<Item = (NodeId, &Peer, Ipv4Ad
     })
 }
 
-/// What of a view is of IPv6 as well, and where its addresses are; none while no network is.
+/// Returns the IPv6 addressing and the dual-stack subset of a view, or `None` if no network has IPv6.
 #[must_use]
 pub fn dual(view: &View) -> Option<(Side, View)> {
     let prefix = view.overlay.prefix?;
@@ -60,7 +62,7 @@ pub fn dual(view: &View) -> Option<(Side, View)> {
     }
     let networks = &dual.networks;
     let answers = answers_in_ipv6(view);
-    // A host without IPv6 carries the rest.
+    // Tasks on hosts without IPv6 are reachable only over IPv4.
     let carries = |node: &NodeId| *node == view.node || has_ipv6(view, *node);
     dual.endpoints.retain(|_, end| carries(&end.node));
     for end in dual.endpoints.values_mut() {
@@ -78,8 +80,8 @@ pub fn dual(view: &View) -> Option<(Side, View)> {
     Some((Side::V6(prefix), dual))
 }
 
-/// Whether published ports of a service answer in IPv6: where its tasks have their way out. Services without tasks are
-/// not among these.
+/// Returns whether each service's ports are published on IPv6. That depends on the network with its tasks'
+/// default route, so services without tasks are omitted.
 #[must_use]
 pub fn answers_in_ipv6(view: &View) -> BTreeMap<ServiceId, bool> {
     let mut answers = BTreeMap::new();
@@ -93,20 +95,21 @@ pub fn answers_in_ipv6(view: &View) -> BTreeMap<ServiceId, bool> {
     answers
 }
 
-/// Whether the host of a node has IPv6.
+/// Returns whether a node's host has IPv6.
 #[must_use]
 pub fn has_ipv6(view: &View, node: NodeId) -> bool {
     let peer = view.peers.get(&node);
     peer.is_some_and(|peer| peer.ipv6.is_some())
 }
 
-/// Tasks that are on this node.
+/// Returns the endpoints on this node.
 pub fn own(view: &View) -> impl Iterator<Item = (TaskId, &Endpoint)> {
     let own = view.endpoints.iter().filter(|(_, end)| end.node == view.node);
     own.map(|(id, end)| (*id, end))
 }
 
-/// The view as this node knows it better: a task of its own that takes no connections is aside at once.
+/// Returns a copy of the view in which local tasks that accept no connections are marked not ready. This
+/// takes effect without a round trip to the manager.
 #[must_use]
 pub fn narrowed(view: &View, takes: impl Fn(TaskId) -> bool) -> View {
     let mut view = view.clone();

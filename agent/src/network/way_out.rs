@@ -1,5 +1,5 @@
-//! Where a container's way out of its networks leads, as its own namespace says, and whether that is the network on which
-//! published ports lead to it: answers leave by the way out, whatever the question came by. It changes nothing.
+//! Checks that a container's default route uses the network on which published ports reach it. Replies follow
+//! the default route regardless of where the request arrived, so a mismatch breaks those ports.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,17 +15,17 @@ use crate::engine::Observed;
 /// The default route of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum WayOut {
-    /// It does not run, or nobody could look.
+    /// The container is not running, or its routes cannot be read.
     #[default]
     Unknown,
-    /// There is none.
+    /// The container has no default route.
     Closed,
-    /// Through this address.
+    /// The default route uses this gateway.
     Via(Ipv4Addr),
 }
 
 impl WayOut {
-    /// Looks into the namespace of a process of this host.
+    /// Reads the default route from the network namespace of a process.
     #[must_use]
     pub fn of_process(pid: u32) -> Self {
         let routes = fs::read_to_string(format!("/proc/{pid}/net/route"));
@@ -40,14 +40,15 @@ impl WayOut {
     }
 }
 
-/// Looks again at the ways out of all that run: who connects a container to another network by hand may move it.
+/// Rereads the default routes of running containers. Connecting a container to another network manually can
+/// change its route.
 pub fn look_again<'a>(containers: impl IntoIterator<Item = &'a mut Observed>) {
     for seen in containers {
         seen.way_out = seen.pid.map_or(WayOut::Unknown, WayOut::of_process);
     }
 }
 
-/// Tasks that published ports do not reach because their way out is elsewhere, and why.
+/// Returns a message for each task that published ports cannot reach because of a wrong default route.
 #[must_use]
 pub fn astray<'a>(
     assignments: &Assignments,

@@ -18,10 +18,11 @@ use super::super::testing::{add_network, add_service, add_task, address, gateway
 use super::{Config, Dns};
 use crate::network::view::View;
 
-/// Patience with what takes a moment.
+/// Timeout for operations that normally finish at once.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Names of one test: its network, so that tests beside each other have gateways of their own.
+/// A DNS server under test. Each test uses a different network, so that parallel tests bind different
+/// gateways.
 struct Bed {
     dns: Dns,
     n: u8,
@@ -31,7 +32,8 @@ struct Bed {
 }
 
 impl Bed {
-    /// Answers on network `n`, and asks the host's resolvers at a port, by default its own.
+    /// Starts a server on network `n`. It queries upstream resolvers on `resolver_port`, by default its own
+    /// port.
     async fn new(n: u8, resolver_port: Option<u16>) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let resolv_conf = folder.path().join("resolv.conf");
@@ -58,7 +60,7 @@ impl Bed {
         fs::write(&self.resolv_conf, lines.collect::<String>()).unwrap();
     }
 
-    /// Asks from task 1 by UDP; none where nothing comes back.
+    /// Sends a UDP query from the address of task 1. Returns `None` if no response arrives.
     async fn ask(&self, message: Message) -> Option<Message> {
         let (to, from) = ((gateway(self.n), self.port), address(self.n, 1));
         let asking = spawn_blocking(move || {
@@ -77,7 +79,7 @@ impl Bed {
         self.ask(query(name)).await
     }
 
-    /// The same by TCP, all on one connection.
+    /// Sends all queries from the address of task 1 over one TCP connection.
     async fn ask_by_stream(&self, messages: Vec<Message>) -> Vec<Message> {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((address(self.n, 1), 0).into()).unwrap();
@@ -109,7 +111,7 @@ impl Bed {
     }
 }
 
-/// `web` (a virtual IP) and `many` (1,000 tasks) on network `n`.
+/// Returns a view with the services `web` (virtual IP) and `many` (1,000 tasks) on network `n`.
 fn cluster(n: u8) -> View {
     let mut view = super::super::testing::view();
     add_network(&mut view, n, "net");
@@ -123,7 +125,7 @@ fn cluster(n: u8) -> View {
     view
 }
 
-/// A port of an address where nobody listens, by UDP nor by TCP.
+/// Returns a port that is free for UDP on `address`. The tests assume that it is also free for TCP.
 fn free_port(address: Ipv4Addr) -> u16 {
     let socket = UdpSocket::bind((address, 0)).unwrap();
     socket.local_addr().unwrap().port()
@@ -145,21 +147,21 @@ fn found(message: &Message) -> BTreeSet<Ipv4Addr> {
     found.collect()
 }
 
-/// What a resolver of the host does.
+/// Behaviour of a mock upstream resolver.
 #[derive(Clone, Copy)]
 enum Doing {
     Answers(Ipv4Addr),
-    /// With that many addresses, by UDP a hint that it is too much.
+    /// Returns this many addresses over TCP, and a truncated response over UDP.
     Much(u16),
     Fails,
     Silent,
-    /// Answers others' questions first.
+    /// Sends messages that do not match the query before the real response.
     Confused(Ipv4Addr),
 }
 
-/// A resolver at an address and a port, by UDP and TCP, until the test ends.
+/// A mock upstream resolver that serves UDP and TCP until it is dropped.
 struct Resolver {
-    /// Questions by UDP.
+    /// Number of UDP queries received.
     asked: Arc<AtomicUsize>,
     jobs: [JoinHandle<()>; 2],
 }
@@ -316,7 +318,7 @@ async fn outside_names_are_asked_of_the_hosts_resolvers() {
     let bed = Bed::new(37, Some(port)).await;
     let _one = Resolver::new(a, port, Doing::Answers([192, 0, 2, 1].into())).await;
     let _other = Resolver::new(b, port, Doing::Confused([192, 0, 2, 2].into())).await;
-    // Nobody to ask yet; a change of the file counts soon.
+    // No resolver is configured yet. The server picks up a new `resolv.conf` without a restart.
     let none = bed.ask_name("example.org.").await.unwrap();
     assert_eq!(none.metadata.response_code, ResponseCode::ServFail);
     bed.resolvers(&[a]);
@@ -380,7 +382,7 @@ async fn a_resolver_that_is_dead_fails_or_hangs_is_passed_over() {
     bed.resolvers(&[silent, good]);
     sleep(Duration::from_millis(1_100)).await;
     assert_eq!(bed.ask_name("example.org.").await.unwrap().answers.len(), 1);
-    // From then on it comes last: nobody waits for it again.
+    // The unresponsive resolver moves to the end of the list, so the next query does not wait for it.
     assert_eq!(hanging.asked(), 1);
     assert_eq!(bed.ask_name("example.org.").await.unwrap().answers.len(), 1);
     assert_eq!(hanging.asked(), 1);
@@ -398,10 +400,10 @@ async fn without_an_answer_it_is_said_before_who_asks_gives_up() {
     assert_eq!(refusal.metadata.response_code, ResponseCode::ServFail);
     bed.resolvers(&[silent]);
     sleep(Duration::from_millis(1_100)).await;
-    // Who asks waits for 5 s.
+    // The client times out after 5 s.
     let given_up = bed.ask_name("example.org.").await.unwrap();
     assert_eq!(given_up.metadata.response_code, ResponseCode::ServFail);
-    // Names of the cluster are answered meanwhile.
+    // Cluster names still resolve.
     bed.wait_for("web.", 1).await;
 }
 
@@ -411,7 +413,7 @@ async fn it_does_not_ask_itself() {
     let bed = Bed::new(41, None).await;
     bed.resolvers(&[own]);
     let answer = bed.ask_name("example.org.").await.unwrap();
-    // It would refuse: it does not know itself as one of its containers.
+    // A query forwarded to the server itself would return REFUSED, because its source is not a container.
     assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
 }
 
@@ -427,7 +429,7 @@ async fn one_container_cannot_take_all_that_is_under_way() {
     socket.connect((gateway(42), bed.port)).unwrap();
     let mut refused = 0;
     let end = Instant::now() + Duration::from_secs(3);
-    // The first 128 wait for a resolver; those after them are told at once.
+    // The first 128 queries wait for the resolver. The rest fail immediately.
     for _ in 0..140 {
         socket.send(&query("example.org.").to_vec().unwrap()).unwrap();
     }

@@ -1,5 +1,7 @@
-//! Names that are not the cluster's: asked of the host's resolvers, bytes in and bytes out. Nothing is kept; the host's
-//! resolver does that. It never asks one of our own gateways.
+//! Forwards queries for external names to upstream resolvers and relays the raw responses.
+//!
+//! There is no cache; caching is left to the host's resolver. Queries are never forwarded to the agent's own
+//! gateways.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,32 +21,31 @@ use super::limits::{Place, Places};
 use super::message::{MESSAGE_MAX, Way, answers, is_refusal};
 use super::resolvers::{RESOLVERS_MAX, Resolvers};
 
-/// How long a resolver may be silent before the next is asked, too.
+/// Time to wait for a resolver before also querying the next one.
 const STEP_MS: u64 = 1_300;
-/// When nobody answered by then, nobody will. Shorter than what waits for us: Docker's own resolver 4 s, musl and glibc 5 s.
+/// Overall timeout of a forwarded query. It is below the clients' timeouts: 4 s for Docker's embedded
+/// resolver, 5 s for musl and glibc.
 const PATIENCE_MS: u64 = 3_900;
-/// Times that resolvers are asked about one question.
+/// Maximum number of upstream attempts per query.
 const ATTEMPTS_MAX: usize = RESOLVERS_MAX;
-/// Questions under way.
+/// Maximum number of in-flight queries.
 const UNDER_WAY_MAX: usize = 1_024;
-/// Questions under way of one container.
+/// Maximum number of in-flight queries per container.
 const UNDER_WAY_EACH_MAX: usize = 128;
-/// For so long a resolver that was silent is asked after the others.
+/// How long an unresponsive resolver stays at the end of the list.
 const SILENT_S: u64 = 30;
 
-/// Why a name stays without an answer.
+/// Failure to get a response from an upstream resolver.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unanswered {
-    /// Of one container, or of all.
+    /// The per-container or the total limit on in-flight queries is reached.
     #[error("too many questions about outside names are under way")]
     Busy,
-    /// The list.
     #[error("cannot read the host's resolvers: {0}")]
     List(#[source] io::Error),
-    /// None to ask.
     #[error("neither the task nor the host names a resolver that is not this agent")]
     Nobody,
-    /// All of them.
+    /// None of these resolvers responded in time.
     #[error("no answer from {}", listed(.0))]
     Silent(Vec<SocketAddr>),
 }
@@ -54,20 +55,20 @@ fn listed(resolvers: &[SocketAddr]) -> String {
     all.join(", ")
 }
 
-/// Asks the host's resolvers.
+/// Client for the upstream resolvers, with failover and a limit on in-flight queries.
 #[derive(Debug)]
 pub(super) struct Forwarder {
     resolvers: Resolvers,
     places: Arc<Places>,
-    /// Those that were silent lately, until when.
+    /// Recently unresponsive resolvers, each with the time at which it regains its position in the list.
     silent: Mutex<BTreeMap<SocketAddr, Instant>>,
 }
 
-/// What came of asking one resolver.
+/// An in-flight query to one resolver.
 type Attempt<'a> = BoxFuture<'a, (SocketAddr, io::Result<Vec<u8>>)>;
 
 impl Forwarder {
-    /// With the resolvers of a file, asked at a port (53, but for tests).
+    /// Creates a forwarder for the resolvers in `resolv_conf`. `port` is 53 except in tests.
     pub(super) fn new(resolv_conf: PathBuf, port: u16) -> Self {
         Self {
             resolvers: Resolvers::new(resolv_conf, port),
@@ -76,20 +77,22 @@ impl Forwarder {
         }
     }
 
-    /// A place for one more question of a container.
+    /// Acquires a permit for one more in-flight query from a container.
     ///
     /// # Errors
-    /// `Busy`.
+    /// Returns `Busy` if a limit is reached.
     pub(super) fn place(&self, asker: Ipv4Addr) -> Result<Place, Unanswered> {
         self.places.take(asker).ok_or(Unanswered::Busy)
     }
 
-    /// The answer to a question, as a resolver gave it. `query` is the whole message, which was read; it is asked by the
-    /// way that it came, so that the answer is as large as who asks takes it. Without resolvers of its `own` the host's are
-    /// asked; never those that are `ours`.
+    /// Forwards `query`, a complete and already validated message, and returns the resolver's response.
+    ///
+    /// The query goes out over the transport it arrived on, so that the response has a size that the client
+    /// accepts. It goes to the container's `own` resolvers, or to the host's if there are none. Addresses in
+    /// `ours` are skipped.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if no resolver is usable or none responds in time.
     pub(super) async fn ask(
         &self,
         query: &[u8],
@@ -111,7 +114,8 @@ impl Forwarder {
         answer.ok().flatten().ok_or(Unanswered::Silent(list))
     }
 
-    /// Who answers first, asked one after the other. A refusal is taken when nobody knows better.
+    /// Queries the resolvers in staggered order and returns the first useful response. SERVFAIL, NOTIMP or
+    /// REFUSED is returned only if no resolver does better.
     async fn first_answer(&self, query: &[u8], way: Way, order: &[SocketAddr]) -> Option<Vec<u8>> {
         let mut turns = order.iter().copied().cycle().take(ATTEMPTS_MAX);
         let mut under_way: FuturesUnordered<Attempt<'_>> = FuturesUnordered::new();
@@ -136,14 +140,14 @@ impl Forwarder {
                     return Some(answer);
                 }
                 Ok(answer) => refusal = Some(answer),
-                // Nobody listens there, for example.
+                // For example, connection refused.
                 Err(_) => self.was_silent(Some(resolver)),
             }
             said_no.insert(resolver);
         }
     }
 
-    /// Those that were silent lately come last.
+    /// Moves recently unresponsive resolvers to the end of the list.
     fn in_order(&self, mut list: Vec<SocketAddr>) -> Vec<SocketAddr> {
         let now = Instant::now();
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
@@ -164,7 +168,7 @@ impl Forwarder {
     }
 }
 
-/// Asks one resolver, with a number and a port that nobody can guess.
+/// Queries one resolver, with a random transaction id and source port to prevent spoofing.
 async fn attempt(resolver: SocketAddr, query: &[u8], way: Way) -> (SocketAddr, io::Result<Vec<u8>>) {
     let mut query = query.to_vec();
     let number = [query[0], query[1]];
@@ -207,7 +211,7 @@ async fn by_stream(resolver: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     Ok(answer)
 }
 
-/// One message of a connection: its length in two bytes, and then itself.
+/// Reads one DNS message from a TCP stream, where it has a two-byte length prefix.
 pub(super) async fn read_framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let length = stream.read_u16().await?;
     let mut message = vec![0; length.into()];
@@ -215,7 +219,7 @@ pub(super) async fn read_framed(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     Ok(message)
 }
 
-/// The same, out.
+/// Writes one DNS message to a TCP stream, with its two-byte length prefix.
 pub(super) async fn write_framed(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let framed = [&length.to_be_bytes(), message].concat();

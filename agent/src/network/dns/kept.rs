@@ -1,6 +1,8 @@
-//! Sockets that outlive the program: the service manager keeps a copy of each, so that questions which come while the
-//! agent restarts wait in them and are answered by the next one, not refused. Where nobody keeps them (systemd does,
-//! `FileDescriptorStoreMax`) they are opened anew. Knows nothing of what is asked.
+//! Keeps the DNS sockets open across agent restarts, using systemd's file descriptor store
+//! (`FileDescriptorStoreMax`).
+//!
+//! Queries that arrive during a restart queue in the sockets for the next agent process and are not refused.
+//! Without a descriptor store, the agent binds new sockets.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,10 +14,10 @@ use listenfd::ListenFd;
 use sd_notify::NotifyState;
 use shoal_proto::service::Protocol;
 
-/// Names of the descriptors that were handed over, in their order (sd_listen_fds_with_names).
+/// Environment variable that names the inherited descriptors, in order. See `sd_listen_fds_with_names(3)`.
 const NAMES_VARIABLE: &str = "LISTEN_FDNAMES";
 
-/// What the program before this one left, by name, until it is taken.
+/// Unclaimed sockets inherited from the previous agent process, by name.
 static LEFT: LazyLock<Mutex<BTreeMap<String, Socket>>> = LazyLock::new(|| Mutex::new(left()));
 
 enum Socket {
@@ -23,7 +25,7 @@ enum Socket {
     Streams(TcpListener),
 }
 
-/// The socket for datagrams that was left for this address.
+/// Claims the inherited UDP socket bound to this address, if there is one.
 pub(super) fn datagrams(at: SocketAddrV4) -> Option<UdpSocket> {
     match take(&name(Protocol::Udp, *at.ip()))? {
         Socket::Datagrams(socket) if socket.local_addr().ok()? == at.into() => Some(socket),
@@ -31,7 +33,7 @@ pub(super) fn datagrams(at: SocketAddrV4) -> Option<UdpSocket> {
     }
 }
 
-/// The socket for connections that was left for this address.
+/// Claims the inherited TCP listener bound to this address, if there is one.
 pub(super) fn streams(at: SocketAddrV4) -> Option<TcpListener> {
     match take(&name(Protocol::Tcp, *at.ip()))? {
         Socket::Streams(socket) if socket.local_addr().ok()? == at.into() => Some(socket),
@@ -39,14 +41,14 @@ pub(super) fn streams(at: SocketAddrV4) -> Option<TcpListener> {
     }
 }
 
-/// From now on a copy of this socket outlives the program.
+/// Adds a socket to the descriptor store.
 pub(super) fn keep(protocol: Protocol, gateway: Ipv4Addr, socket: BorrowedFd<'_>) {
     let name = name(protocol, gateway);
     let words = [NotifyState::FdStore, NotifyState::FdName(&name)];
     said(sd_notify::notify_with_fds(&words, &[socket]));
 }
 
-/// The copies of this gateway's sockets go.
+/// Removes a gateway's sockets from the descriptor store.
 pub(super) fn forget(gateway: Ipv4Addr) {
     for protocol in [Protocol::Udp, Protocol::Tcp] {
         let name = name(protocol, gateway);
@@ -55,7 +57,7 @@ pub(super) fn forget(gateway: Ipv4Addr) {
     }
 }
 
-/// What was left for gateways that are none any more goes.
+/// Closes the unclaimed inherited sockets and removes them from the store. Their gateways no longer exist.
 pub(super) fn forget_untaken() {
     for (name, _) in std::mem::take(&mut *lock()) {
         lose(&name);
@@ -69,7 +71,7 @@ fn lose(name: &str) {
     ]));
 }
 
-/// Without a service manager there is nobody to tell.
+/// Logs a failed notification at debug level only, because the agent may run without a service manager.
 fn said(told: io::Result<()>) {
     if let Err(error) = told {
         tracing::debug!(%error, "sockets of names do not outlive this program");
@@ -105,7 +107,7 @@ fn left() -> BTreeMap<String, Socket> {
     found.collect()
 }
 
-/// As if this program had opened it.
+/// Makes an inherited socket non-blocking, like a newly bound one.
 fn prepare(socket: &Socket) -> io::Result<()> {
     match socket {
         Socket::Datagrams(socket) => socket.set_nonblocking(true),

@@ -1,11 +1,11 @@
-//! How much one container may ask at once, and how often the log hears of the same trouble.
+//! Concurrency limits per container, and a rate limiter for log lines.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Places for things that are under way, shared by all containers: so many in all, so many each.
+/// A semaphore with a total limit and a limit per client address.
 #[derive(Debug)]
 pub(super) struct Places {
     max: usize,
@@ -19,7 +19,7 @@ struct Taken {
     by: HashMap<Ipv4Addr, usize>,
 }
 
-/// A place that is taken until this is dropped.
+/// A permit, released on drop.
 #[derive(Debug)]
 pub(super) struct Place {
     of: Arc<Places>,
@@ -35,7 +35,7 @@ impl Places {
         })
     }
 
-    /// A place for who asks; none where there is none left for it.
+    /// Acquires a permit for a client. Returns `None` if either limit is reached.
     pub(super) fn take(self: &Arc<Self>, by: Ipv4Addr) -> Option<Place> {
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let own = taken.by.get(&by).copied().unwrap_or(0);
@@ -62,7 +62,7 @@ impl Drop for Place {
     }
 }
 
-/// Lets the same line into the log once in a while.
+/// Rate limiter for a repeated log line.
 #[derive(Debug)]
 pub(super) struct Quiet {
     every: Duration,
@@ -77,7 +77,8 @@ impl Quiet {
         }
     }
 
-    /// How often it was left unsaid since it was last said, when it is time to say it again.
+    /// Returns the number of lines suppressed since the last one if a line may be logged, or `None` to
+    /// suppress this one.
     pub(super) fn is_time(&self, now: Instant) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let (last, unsaid) = &mut *state;

@@ -1,5 +1,7 @@
-//! Messages of DNS, read and written: the only file that names the library for them.
-//! It decides what is no question for us (RFC 1035, 6891), and how much of an answer fits; never what the answer is.
+//! DNS wire format. Validates queries (RFC 1035, RFC 6891), and encodes responses within the client's size
+//! limit.
+//!
+//! This is the only module that uses `hickory_proto`. It does not resolve names.
 
 use std::net::IpAddr;
 
@@ -10,26 +12,26 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use super::names::{Answer, Kind, Question};
 
-/// How long an answer may be kept: changes are to be seen everywhere within a second.
+/// TTL of cluster records. Changes must be visible everywhere within a second.
 const TTL_S: u32 = 1;
-/// Addresses in one answer: a random choice where there are more.
+/// Maximum number of addresses in a response. Larger sets are sampled at random.
 pub(super) const ADDRESSES_MAX: usize = 2_048;
-/// Largest datagram that passes any path in one piece; what we tell others that we take.
+/// Largest UDP payload that crosses any path without fragmentation. The server advertises it in EDNS.
 pub(super) const DATAGRAM_MAX: u16 = 1_232;
-/// What takes datagrams without saying how large takes this.
+/// UDP payload limit for clients without EDNS.
 const DATAGRAM_MIN: u16 = 512;
-/// Largest message on a connection.
+/// Maximum size of a message over TCP.
 pub(super) const MESSAGE_MAX: usize = 65_535;
-/// The part of a message before its question.
+/// Length of the message header.
 const HEADER: usize = 12;
-/// One address in an answer takes this, its name and itself: type, class, TTL, length.
+/// Length of a record without its name and data: type, class, TTL and data length.
 const RECORD: usize = 10;
-/// A name that is in the message already.
+/// Length of a name compression pointer.
 const POINTER: usize = 2;
-/// Names that the library writes as pointers; it writes all that follow in full.
+/// Number of names that `hickory_proto` compresses. It writes all further names in full.
 const POINTERS_MAX: usize = 100;
 
-/// How a message came, and goes back.
+/// Transport of a query and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Way {
     /// UDP.
@@ -38,33 +40,34 @@ pub(super) enum Way {
     Stream,
 }
 
-/// What a message is to us.
+/// Result of parsing an incoming message.
 #[derive(Debug)]
 pub(super) enum Read {
-    /// A question.
+    /// A valid query.
     Asked(Box<Asked>),
-    /// None; this is to be sent back.
+    /// An invalid or unsupported query, with the error response to send.
     Wrong(Vec<u8>),
-    /// Nothing that may be answered.
+    /// A response or a truncated header, which must be dropped.
     Ignored,
 }
 
-/// A question, with all that its answer must repeat.
+/// A valid query, with the fields that its response must echo.
 #[derive(Debug)]
 pub(super) struct Asked {
     pub(super) question: Question,
-    /// What the answer may take at most, in bytes.
+    /// Maximum size of a locally built response, in bytes.
     pub(super) limit: usize,
-    /// The same for the answer of another, who was told it.
+    /// Maximum size of a response relayed from upstream, in bytes. The upstream resolver sees the client's
+    /// own limit.
     pub(super) relayed_max: usize,
     query: Query,
     metadata: Metadata,
     edns: Option<Edns>,
 }
 
-/// Reads what came.
+/// Parses and validates an incoming message.
 pub(super) fn read(bytes: &[u8], way: Way) -> Read {
-    // An answer to an answer could go round for ever.
+    // Responding to a response could start an endless loop.
     let is_query = bytes.get(2).is_some_and(|flags| flags & 0x80 == 0);
     if bytes.len() < HEADER || !is_query {
         return Read::Ignored;
@@ -101,7 +104,7 @@ pub(super) fn read(bytes: &[u8], way: Way) -> Read {
     }
 }
 
-/// Why a message is no question that can be answered, if it is none.
+/// Returns the error code for an invalid or unsupported query, or `None` if the query is valid.
 fn wrong(message: &Message) -> Option<ResponseCode> {
     if message.metadata.op_code != OpCode::Query {
         return Some(ResponseCode::NotImp);
@@ -131,7 +134,8 @@ fn question(query: &Query) -> Question {
 }
 
 impl Asked {
-    /// The answer as it is sent. Addresses come in random order; what does not fit is left out, and that is said.
+    /// Encodes the response. Addresses are shuffled. Those that do not fit are omitted, which sets the TC bit
+    /// over UDP.
     pub(super) fn reply(&self, answer: Answer) -> Vec<u8> {
         let code = match answer {
             Answer::Unknown => ResponseCode::NXDomain,
@@ -156,12 +160,12 @@ impl Asked {
         bytes_of(&response)
     }
 
-    /// None of the host's resolvers answered.
+    /// Encodes a SERVFAIL response, for a query that could not be forwarded.
     pub(super) fn failed(&self) -> Vec<u8> {
         self.reply(Answer::Outside)
     }
 
-    /// The answer is too large for its way: to be asked for again by TCP.
+    /// Encodes an empty response with the TC bit, which makes the client retry over TCP.
     pub(super) fn shortened(&self) -> Vec<u8> {
         let mut response = self.response(ResponseCode::NoError);
         response.metadata.truncation = true;
@@ -189,11 +193,11 @@ impl Asked {
         let ipv6 = addresses.first().is_some_and(IpAddr::is_ipv6);
         let data = RECORD + if ipv6 { 16 } else { 4 };
         let short = (left / (POINTER + data)).min(POINTERS_MAX);
-        // As it is written, with the dot at its end, and one byte more.
+        // The encoded name is one byte longer than its text with the trailing dot.
         let name = self.query.name().len() + 1;
         let long = (left - short * (POINTER + data)) / (name + data);
         let fit = if short < POINTERS_MAX { short } else { short + long };
-        // Who has a connection cannot ask in a better way.
+        // A TCP client has no larger transport to retry on.
         response.metadata.truncation = fit < addresses.len() && self.limit < MESSAGE_MAX;
         let records = addresses.into_iter().take(fit);
         response
@@ -224,13 +228,14 @@ fn bytes_of(message: &Message) -> Vec<u8> {
         .expect("a message of one question and a bounded answer can be written")
 }
 
-/// Whether `reply` is an answer to `query`, and not to somebody else's question. Both as they are sent; `query` was read.
+/// Returns whether `reply` is a response with the id and question of `query`. Both are in wire format, and
+/// `query` must already be validated.
 pub(super) fn answers(query: &[u8], reply: &[u8]) -> bool {
     if reply.len() < HEADER || reply[..2] != query[..2] || reply[2] & 0x80 == 0 {
         return false;
     }
     if reply[4..6] == [0, 0] {
-        // Some leave the question out where they would not look at it.
+        // Some resolvers omit the question from error responses.
         return code(reply) != 0;
     }
     let Some(question) = question_bytes(query) else {
@@ -240,18 +245,18 @@ pub(super) fn answers(query: &[u8], reply: &[u8]) -> bool {
     repeated.len() >= question.len() && repeated[..question.len()].eq_ignore_ascii_case(question)
 }
 
-/// The response code of a reply, as far as its header says it.
+/// Returns the four-bit response code from the header, without the EDNS extension.
 pub(super) fn code(reply: &[u8]) -> u8 {
     reply.get(3).map_or(0, |flags| flags & 0x0f)
 }
 
-/// Where a resolver says that another one might know better: failed, not implemented, refused.
+/// Returns whether the response is SERVFAIL, NOTIMP or REFUSED, in which case another resolver may succeed.
 pub(super) fn is_refusal(reply: &[u8]) -> bool {
     matches!(code(reply), 2 | 4 | 5)
 }
 
-/// Name, type and class of the first question; none where its name does not stand there in full, though nothing is before
-/// it that it could point to.
+/// Returns the name, type and class of the first question. Returns `None` if the name is cut short or
+/// compressed; the first name in a message has no earlier name to point to.
 fn question_bytes(query: &[u8]) -> Option<&[u8]> {
     let mut at = HEADER;
     while let Some(length) = query.get(at).copied().filter(|length| (1..64).contains(length)) {

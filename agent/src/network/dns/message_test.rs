@@ -105,7 +105,7 @@ fn one_of_several_addresses_comes_as_often_as_it_counts() {
         );
         seen[both.iter().position(|one| *one == found[0]).unwrap()] += 1;
     }
-    // A quarter, and seven times the deviation that chance has.
+    // The expected count is 1,000. The margin is about seven standard deviations.
     assert!((800..=1_200).contains(&seen[1]), "{seen:?}");
     let none = Message::from_vec(&asked.reply(Answer::OneOf(Vec::new()))).unwrap();
     assert!(none.answers.is_empty() && none.metadata.response_code == ResponseCode::NoError);
@@ -144,7 +144,7 @@ fn an_answer_fits_what_the_asker_takes() {
         if way == Way::Stream {
             assert_eq!(found.len(), 1_000);
         } else {
-            // Not one more would have fitted.
+            // One more record would not fit.
             assert!(bytes.len() + 16 > limit && !found.is_empty());
         }
     }
@@ -220,7 +220,7 @@ fn answers_and_scraps_are_not_answered() {
     for bytes in [&reply[..], &[], &[0; 11]] {
         assert!(matches!(read(bytes, Way::Datagram), Read::Ignored));
     }
-    // A name that points into the header.
+    // A compression pointer into the header.
     let mut pointing = query("web.", RecordType::A).to_vec().unwrap();
     pointing.splice(12..17, [0xc0, 0x05]);
     assert!(matches!(read(&pointing, Way::Datagram), Read::Wrong(_)));

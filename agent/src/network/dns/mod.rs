@@ -1,7 +1,18 @@
-//! Names of the cluster for the containers of this node, answered from the node's view; all others are asked of the
-//! host's resolvers. Nothing here changes the kernel: what containers send to port 53 of their gateway comes to our
-//! `PORT` by a rule of the ruleset, so that a resolver of the host that listens everywhere is not in the way, nor we in
-//! its way.
+//! DNS server for the containers on this node. It resolves cluster names from the node's view and forwards
+//! all other queries to the host's resolvers, or to the task's own if it has any.
+//!
+//! ```text
+//! container --> gateway:53 --DNAT--> gateway:4753 --> parse --> cluster name? --yes--> answer from the view
+//!                                                                    |
+//!                                                                    no --> upstream resolvers
+//! ```
+//!
+//! The server listens for UDP and TCP on the node's gateway address in each network. An nftables rule
+//! redirects port 53 to `PORT`, so the server does not conflict with a host resolver that is bound to all
+//! addresses. This module does not install that rule or otherwise change the kernel.
+//!
+//! The source address of a query identifies the client, which sees only the names on its own networks. Lookup
+//! tables are built once per view. The sockets survive an agent restart in systemd's descriptor store.
 
 mod desk;
 mod door;
@@ -23,5 +34,5 @@ pub use doors::{Config, Dns, Problems};
 pub use names::{Answer, Kind, Names, Question};
 pub use resolvers::{RESOLV_CONF, container_resolvers, engine_resolver, reachable};
 
-/// Where questions arrive, on each gateway: not among the ports that the kernel gives to others for the asking.
+/// Port of the DNS server on each gateway. It is outside the kernel's ephemeral port range.
 pub const PORT: u16 = 4_753;

@@ -1,6 +1,16 @@
-//! Which addresses a name has for whom: the rules of names, over the tables of one view. Pure: no sockets, no chance.
+//! Resolves cluster names against the lookup tables of one view. Deterministic and free of I/O.
 //!
-//! A name is looked up on the networks of the container that asks. Known names are never `NXDOMAIN` and never go outside.
+//! A name is looked up on the networks of the querying container. A known name never returns `NXDOMAIN` and
+//! is never forwarded. In the table, `SERVICE` is a service name or an alias. Any name may be qualified with
+//! `.NETWORK`.
+//!
+//! | Name | Resolves to |
+//! | --- | --- |
+//! | `SERVICE` | The virtual IP, or all ready tasks in DNS round-robin mode |
+//! | `tasks.SERVICE` | All ready tasks |
+//! | `SERVICE.SLOT`, `SERVICE.NODE` | The task in that slot, or the global service's task on that node |
+//! | `SERVICE.SLOT.TASK`, `SERVICE.NODE.TASK` | That task |
+//! | A hostname or short container id | The tasks with that name |
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -11,50 +21,50 @@ use shoal_proto::service::EndpointMode;
 use super::table::{Asker, Here, Member, Table, Zone};
 use crate::network::view::View;
 
-/// What a container wants to know.
+/// The name and record type of a DNS query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Question {
-    /// In lower case, without the dot at its end.
+    /// Lowercase name without the trailing dot.
     pub name: String,
-    /// Of which kind.
+    /// Requested record type.
     pub kind: Kind,
 }
 
-/// Kinds of questions that are told apart.
+/// Record types that the server distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// IPv4 addresses, or whatever there is.
+    /// `A` or `ANY`, both answered with IPv4 addresses.
     Address,
-    /// IPv6 addresses.
+    /// `AAAA`.
     Ipv6,
-    /// The name of an address.
+    /// `PTR`.
     Pointer,
-    /// Anything else; the cluster has nothing of it.
+    /// Any other type. The cluster has no such records.
     Other,
 }
 
-/// What it is told.
+/// Result of resolving a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// The name exists and has these addresses, maybe none (or none of the kind that was asked for).
+    /// The name exists. The list is empty if it has no address of the requested type.
     Addresses(Vec<IpAddr>),
-    /// The name exists, and each answer has one of these, as often as its number says.
+    /// The name exists. Each response contains one of these addresses, chosen at random by weight.
     OneOf(Vec<(IpAddr, usize)>),
-    /// The address has this name.
+    /// The name found by a reverse lookup.
     Pointer(String),
-    /// It would be the cluster's, and is not there.
+    /// The name does not exist and must not be forwarded (`NXDOMAIN`).
     Unknown,
-    /// Not the cluster's: for the host's resolvers.
+    /// The name is external, so the query must be forwarded.
     Outside,
-    /// Nobody of the cluster's networks asks.
+    /// The client is not on any cluster network.
     Refused,
 }
 
-/// All names of one view, ready to be asked for.
+/// Resolver for the cluster names in one view.
 #[derive(Debug, Default)]
 pub struct Names(Table);
 
-/// A name taken apart: whose, and which of its tasks.
+/// One interpretation of a name: a service name or alias, and a selection of its tasks.
 struct Wanted<'a> {
     base: &'a str,
     which: Which,
@@ -62,33 +72,32 @@ struct Wanted<'a> {
 
 #[derive(Clone, Copy)]
 enum Which {
-    /// The service as its mode says.
+    /// The virtual IP or the ready tasks, depending on the endpoint mode.
     Service,
-    /// All its ready tasks.
+    /// All ready tasks.
     Tasks,
-    /// The task of a slot.
+    /// The task in a slot.
     Slot(u64),
-    /// The task of a node, where a service has one on each.
+    /// A global service's task on a node.
     Node(NodeId),
-    /// One task.
     Task(TaskId),
 }
 
-/// The services that a name stands for: on one network, all by the same name.
+/// The services on one network that match a name.
 struct Held<'a> {
     services: Vec<&'a Here>,
-    /// The alias by which they were found; none for their own name.
+    /// The alias that matched, or `None` if the service name did.
     alias: Option<&'a str>,
 }
 
 impl Names {
-    /// Of a view.
+    /// Builds the lookup tables for a view.
     #[must_use]
     pub fn of(view: &View) -> Self {
         Self(Table::of(view))
     }
 
-    /// What a container with this address is told. Addresses come in the order of their tasks' ids.
+    /// Resolves a query from the container with this address. Addresses are ordered by task id.
     #[must_use]
     pub fn answer(&self, asker: Ipv4Addr, question: &Question) -> Answer {
         let Some(asker) = self.asker(asker) else {
@@ -113,7 +122,7 @@ impl Names {
             .or_else(|| self.hosts(asker, name, kind))
     }
 
-    /// Looks up `NAME.NETWORK` on that network alone, if the container is on it.
+    /// Looks up `NAME.NETWORK` on that network only, if the container is attached to it.
     fn lookup_qualified(&self, asker: &Asker, question: &Question) -> Option<Answer> {
         asker.zones.iter().find_map(|zone| {
             let name = question
@@ -131,8 +140,8 @@ impl Names {
         })
     }
 
-    /// The addresses of the tasks with this hostname or short container id. Ready tasks hide the others, so that a name
-    /// moves to a replacement.
+    /// Looks up tasks by hostname or short container id. Ready tasks hide the others, so that a name moves to
+    /// a replacement task.
     fn hosts(&self, asker: &Asker, name: &str, kind: Kind) -> Option<Answer> {
         let (zone, tasks) = self
             .zones(asker)
@@ -153,8 +162,8 @@ impl Names {
         ))
     }
 
-    /// A task by its address; else whatever is on a network, for example a container started by hand, or a task so new
-    /// that the view does not have it.
+    /// Identifies a client by its address. An address that belongs to no known task is matched by subnet.
+    /// That covers standalone containers and tasks that are newer than the view.
     fn asker(&self, address: Ipv4Addr) -> Option<Arc<Asker>> {
         if let Some(asker) = self.0.askers.get(&address) {
             return Some(Arc::clone(asker));
@@ -179,15 +188,17 @@ impl Names {
         let mut own = self.zones(asker);
         let name = own.find_map(|zone| zone.pointers.get(&zone.holds(address)?));
         match name {
-            // The addresses of the cluster are nobody else's business.
+            // Reverse lookups of cluster addresses must not leak to upstream resolvers.
             None => Answer::Unknown,
             Some(name) if kind == Kind::Pointer => Answer::Pointer(name.clone()),
             Some(_) => Answer::Addresses(Vec::new()),
         }
     }
 
-    /// Addresses of a name, none when it is not known to the asker. The whole name is tried before its parts: an alias
-    /// may look like `tasks.web`. Those of both kinds are of the same network.
+    /// Looks up a service name or alias. Returns `None` if the client cannot see the name.
+    ///
+    /// The full name is tried before its parts, because an alias may look like `tasks.web`. IPv4 and IPv6
+    /// answers come from the same network.
     fn addresses(&self, asker: &Asker, name: &str, kind: Kind) -> Option<Answer> {
         forms(name).find_map(|wanted| {
             let held = self.held(asker, wanted.base)?;
@@ -202,8 +213,12 @@ impl Names {
         })
     }
 
-    /// Who answers to a name, on the first network that knows it: the service of that name, which no alias of others
-    /// can take away; then those of the asker's own stack with that alias; then all with it.
+    /// Finds the services that match a name, on the first of the client's networks that has a match. In order
+    /// of precedence:
+    ///
+    /// 1. The service with that name, which no alias can shadow.
+    /// 2. The services in the client's own stack with that alias.
+    /// 3. All services with that alias.
     fn held<'a>(&'a self, asker: &'a Asker, name: &'a str) -> Option<Held<'a>> {
         let services = |zone: &'a Zone, ids: &[ServiceId]| {
             let here = ids.iter().filter_map(|id| zone.services.get(id));
@@ -236,14 +251,16 @@ impl Names {
 }
 
 impl Held<'_> {
-    /// Whether several services stand behind the name, and not all of them with their tasks' own addresses.
+    /// Returns whether several services match and at least one of them uses a virtual IP.
     fn is_shared(&self) -> bool {
         let mut services = self.services.iter();
         self.services.len() > 1 && services.any(|here| here.mode == EndpointMode::Vip)
     }
 
-    /// A virtual IP counts as often as there are ready tasks behind it, so that each task gets the same share, whichever
-    /// service it is of. One answer has one address: of several each program would choose by rules of its own.
+    /// Returns the addresses with weights. A virtual IP is weighted by its number of ready tasks, so that
+    /// every task of every service gets an equal share.
+    ///
+    /// Each response carries a single address, because clients choose among several by their own rules.
     fn shares(&self, kind: Kind) -> Vec<(IpAddr, usize)> {
         let mut shares = Vec::new();
         for here in &self.services {
@@ -256,7 +273,7 @@ impl Held<'_> {
             shares.extend(of_kind.map(|address| (address, count)));
         }
         if shares.iter().all(|(_, count)| *count == 0) {
-            // Refused at once, as on a virtual IP without a ready task.
+            // No task is ready. Return a virtual IP anyway, so that the connection is refused immediately.
             shares.iter_mut().for_each(|(_, count)| *count = 1);
         }
         shares.retain(|(_, count)| *count > 0);
@@ -265,7 +282,7 @@ impl Held<'_> {
 }
 
 impl Here {
-    /// An address as it is asked for.
+    /// Converts an address to the requested record type, if the network supports that type.
     fn of_kind(&self, address: Ipv4Addr, kind: Kind) -> Option<IpAddr> {
         match kind {
             Kind::Address => Some(address.into()),
@@ -293,21 +310,27 @@ impl Here {
     }
 }
 
-/// A name of one place says who is there, not who takes connections: copies that find each other by such names, to
-/// become ready together, could never start otherwise. A ready one is preferred, then the newest.
+/// Selects one task, preferring a ready one and then the newest.
+///
+/// Tasks that are not ready must resolve too. Otherwise, replicas that need to find each other before they
+/// become ready could never start.
 fn the_one<'a>(members: impl Iterator<Item = &'a Member>) -> Vec<Ipv4Addr> {
     let best = members.max_by_key(|member| (member.is_ready(), member.task));
     best.map(|member| member.address).into_iter().collect()
 }
 
-/// Two stacks on one network both call a service `db`: each means its own. A stack names its services
-/// `STACK_SERVICE`, and gives them the alias `SERVICE`; others of the stack may have the same alias, and are meant too.
+/// Filters services with a common alias down to those in the client's stack.
+///
+/// If two stacks on a network both define `db`, each resolves it to its own. A stack names a service
+/// `STACK_SERVICE` and gives it the alias `SERVICE`. Other services of the stack with the same alias match as
+/// well.
 fn of_own_stack<'a>(asker: &str, alias: &str, services: &[&'a Here]) -> Vec<&'a Here> {
     let in_stack = |name: &str, stack: &str| {
         let rest = name.strip_prefix(stack);
         rest.is_some_and(|rest| rest.starts_with('_'))
     };
-    // Of the stacks `a` and `a_b`, a service `a_b_c` is of the second, if that is seen to exist.
+    // Given the stacks `a` and `a_b`, the service `a_b_c` belongs to `a_b` if these services show that `a_b`
+    // exists.
     let stacks = services.iter().filter_map(|here| {
         let stack = here.name.strip_suffix(alias)?;
         stack.strip_suffix('_')
@@ -324,12 +347,12 @@ fn of_own_stack<'a>(asker: &str, alias: &str, services: &[&'a Here]) -> Vec<&'a 
     own.find(|own| !own.is_empty()).unwrap_or_default()
 }
 
-/// The ways to read a name, the one that says most literally what was asked first.
+/// Returns the possible interpretations of a name, most literal first.
 fn forms(name: &str) -> impl Iterator<Item = Wanted<'_>> {
     let form = |base, which| Wanted { base, which };
     let tasks = name.strip_prefix("tasks.");
     let (base, last) = name.rsplit_once('.').unwrap_or((name, ""));
-    // `SERVICE.SLOT.TASK` and `SERVICE.NODE.TASK` are what tasks are called.
+    // Task names have the form `SERVICE.SLOT.TASK` or `SERVICE.NODE.TASK`.
     let task = last.parse().ok().zip(base.rsplit_once('.'));
     let task = task.filter(|(_, (_, place))| slot(place).is_some() || place.parse::<NodeId>().is_ok());
     [
@@ -343,13 +366,14 @@ fn forms(name: &str) -> impl Iterator<Item = Wanted<'_>> {
     .flatten()
 }
 
-/// A slot's number as it is written: `02` is none.
+/// Parses a slot number in canonical form. `02` is rejected.
 fn slot(text: &str) -> Option<u64> {
     let slot: u64 = text.parse().ok()?;
     (slot.to_string() == text).then_some(slot)
 }
 
-/// The address that `4.3.2.1.in-addr.arpa` asks for, or one of 32 digits before `ip6.arpa`.
+/// Parses the address from a reverse lookup name: `4.3.2.1.in-addr.arpa`, or 32 nibbles followed by
+/// `ip6.arpa`.
 fn reversed(name: &str) -> Option<IpAddr> {
     if let Some(digits) = name.strip_suffix(".ip6.arpa") {
         return reversed_ipv6(digits).map(IpAddr::from);

@@ -9,8 +9,12 @@ use super::super::testing::{
 use super::{Answer, Kind};
 use crate::network::view::{Inside, View};
 
-/// `shop_web` (alias `web`, tasks 1 and 2) on the network `front`; `shop_db` (alias `db`, task 3) on `back`, where
-/// `shop_api` (alias `api`, task 4), on both, finds it. `lone` is on `front`, with none of its names.
+/// Returns a view with four services:
+///
+/// - `shop_web` (alias `web`, tasks 1 and 2) on the front network.
+/// - `shop_db` (alias `db`, task 3) on the back network.
+/// - `shop_api` (alias `api`, task 4) on both.
+/// - `lone` (no aliases, no tasks) on the front network.
 fn shop() -> View {
     let mut view = view();
     add_network(&mut view, 1, "shop_front");
@@ -57,7 +61,7 @@ fn names_have_addresses_on_the_networks_of_who_asks() {
         (web, "tasks.lone", at(&[])),
         (web, "web.9", at(&[])),
         (web, "web.02", Answer::Outside),
-        // On another network.
+        // The client is not on the network of `shop_db`.
         (web, "db", Answer::Outside),
         (web, "shop_db", Answer::Outside),
         (web, "tasks.db", Answer::Outside),
@@ -66,7 +70,7 @@ fn names_have_addresses_on_the_networks_of_who_asks() {
         (db, "tasks.primary.db", at(&[address(2, 3)])),
         (db, "primary.db.1", at(&[address(2, 3)])),
         (db, "web", Answer::Outside),
-        // On both, whichever of its addresses it asks from.
+        // A task on both networks sees both, from either source address.
         (api, "web", at(&[address(1, WEB)])),
         (api, "db", at(&[address(2, DB)])),
         (address(2, 4), "web", at(&[address(1, WEB)])),
@@ -83,7 +87,7 @@ fn names_have_addresses_on_the_networks_of_who_asks() {
 #[test]
 fn a_service_on_two_networks_of_who_asks_is_answered_on_one() {
     let mut shop = shop();
-    // `shop_back` comes first by name.
+    // `shop_back` sorts first.
     assert_eq!(ask(&shop, address(1, 4), "api"), at(&[address(2, API)]));
     assert_eq!(ask(&shop, address(2, 4), "tasks.api"), at(&[address(2, 4)]));
     shop.networks.get_mut(&network(1)).unwrap().name = "another".to_owned();
@@ -161,7 +165,7 @@ fn kinds_that_a_known_name_has_none_of_are_empty() {
     assert_eq!(outside, Answer::Outside);
 }
 
-/// The same with IPv6 on `front`.
+/// Returns the `shop` view with IPv6 enabled on the front network.
 fn dual_shop() -> (View, Prefix) {
     let mut shop = shop();
     let prefix: Prefix = "fd12:3456:789a::/96".parse().unwrap();
@@ -186,7 +190,7 @@ fn names_have_ipv6_addresses_where_the_network_has_them() {
         (web, "tasks.lone", at(&[])),
         (web, "db", Answer::Outside),
         (web, "example.org", Answer::Outside),
-        // A network of IPv4 alone: the name is there, without such an address.
+        // On an IPv4-only network the name exists but has no AAAA record.
         (db, "db", at(&[])),
         (db, "tasks.db", at(&[])),
         (db, "db.1", at(&[])),
@@ -215,7 +219,7 @@ fn a_task_on_a_host_without_ipv6_has_no_such_address() {
 #[test]
 fn both_kinds_of_addresses_are_of_one_network_one_with_ipv6_first() {
     let (shop, prefix) = dual_shop();
-    // By name `shop_back` would come first.
+    // `shop_back` would sort first by name.
     let front = address(1, API);
     assert_eq!(ask(&shop, address(1, 4), "api"), at(&[front]));
     let six = Answer::Addresses(vec![prefix.address(front).into()]);
@@ -234,7 +238,7 @@ fn ipv6_addresses_have_names_that_lead_back() {
         (address(1, 2), Answer::Pointer("shop_web.2".to_owned())),
         (address(1, WEB), Answer::Pointer("shop_web".to_owned())),
         (address(1, 99), Answer::Unknown),
-        // That network has none.
+        // The back network has no IPv6.
         (address(2, 3), Answer::Outside),
     ];
     for (beside, answer) in rows {
@@ -262,7 +266,7 @@ fn addresses_have_names_that_lead_back() {
         ("2.0.1.127", Answer::Pointer("shop_web.2".to_owned())),
         ("201.0.1.127", Answer::Pointer("shop_web".to_owned())),
         ("5.0.1.127", Answer::Pointer(global)),
-        // Nobody's, and one on a network that the asker is not on.
+        // An unused address, and an address on a network that the client is not attached to.
         ("99.0.1.127", Answer::Unknown),
         ("3.0.2.127", Answer::Unknown),
         ("8.8.8.8", Answer::Outside),
@@ -295,7 +299,7 @@ fn two_stacks_with_one_alias_each_mean_their_own() {
     assert_eq!(ask(&view, address(1, 4), "db"), at(&[address(1, 202)]));
     assert_eq!(ask(&view, address(1, 5), "db"), at(&[address(1, 203)]));
     let all = one_of(&[(address(1, 201), 1), (address(1, 202), 1), (address(1, 203), 1)]);
-    // Of no such stack, and of none.
+    // Clients in a stack without `db`, or in no stack, see all three.
     assert_eq!(ask(&view, address(1, 6), "db"), all);
     assert_eq!(ask(&view, address(1, 99), "db"), all);
     for (t, s) in [(21, 1), (22, 2), (23, 2)] {
@@ -303,7 +307,7 @@ fn two_stacks_with_one_alias_each_mean_their_own() {
     }
     let both = at(&[address(1, 22), address(1, 23)]);
     assert_eq!(ask(&view, address(1, 4), "tasks.db"), both);
-    // A service of that name is meant by all.
+    // A service name takes precedence over aliases for every client.
     add_service(&mut view, 7, "db", &[(1, &[])]);
     for asker in [4, 6, 99] {
         assert_eq!(ask(&view, address(1, asker), "db"), at(&[address(1, 207)]));
@@ -317,7 +321,7 @@ fn an_alias_of_several_services_leads_to_each_by_its_tasks() {
     add_service(&mut view, 1, "shop_api", &[(1, &["api"])]);
     add_service(&mut view, 2, "shop_api-canary", &[(1, &["api-canary", "api"])]);
     add_service(&mut view, 3, "shop_web", &[(1, &["web"])]);
-    // Another stack, with a name that begins alike, on the same network.
+    // Another stack on the same network, with a name that starts with `shop_`.
     add_service(&mut view, 4, "shop_two_api", &[(1, &["api"])]);
     add_service(&mut view, 5, "shop_two_new", &[(1, &["api"])]);
     for (t, s) in [(11, 1), (12, 1), (13, 1), (21, 2), (31, 3), (41, 4)] {
@@ -329,7 +333,7 @@ fn an_alias_of_several_services_leads_to_each_by_its_tasks() {
     assert_eq!(ask(&view, web, "api-canary"), at(&[canary]));
     let tasks = [11, 12, 13, 21].map(|t| address(1, t));
     assert_eq!(ask(&view, web, "tasks.api"), at(&tasks));
-    // Nobody is sent to a service that has no ready task while the other has.
+    // A service without ready tasks is omitted while another service has some.
     put_aside(&mut view, 21);
     assert_eq!(ask(&view, web, "api"), one_of(&[(stable, 3)]));
     for t in [11, 12, 13] {
@@ -337,7 +341,7 @@ fn an_alias_of_several_services_leads_to_each_by_its_tasks() {
     }
     assert_eq!(ask(&view, web, "api"), one_of(&[(stable, 1), (canary, 1)]));
     assert_eq!(ask_for(&view, web, Kind::Ipv6, "api"), one_of(&[]));
-    // A service without a virtual IP has its tasks there; two of them are told in full.
+    // A service without a virtual IP contributes its tasks. If neither has one, all tasks are returned.
     without_virtual_ip(&mut view, 1);
     add_task(&mut view, 14, 1, Some(4));
     add_task(&mut view, 15, 1, Some(5));
@@ -351,7 +355,7 @@ fn an_alias_of_several_services_leads_to_each_by_its_tasks() {
 #[test]
 fn tasks_answer_to_the_aliases_that_they_have() {
     let mut shop = shop();
-    // An update gave the service another alias; task 1 is still of the old revision.
+    // An update changed the alias, but task 1 still runs the old revision.
     let aliases = &mut shop.services.get_mut(&service(1)).unwrap().aliases;
     aliases.insert(network(1), vec!["site".to_owned()]);
     add_task(&mut shop, 2, 1, Some(2));
@@ -405,7 +409,7 @@ fn who_is_on_no_network_is_refused() {
         assert_eq!(ask(&shop, asker, "web"), Answer::Refused);
         assert_eq!(ask(&shop, asker, "example.org"), Answer::Refused);
     }
-    // A container started by hand, the node itself, and a task that is newer than the view.
+    // A standalone container, the node itself, and a task that is newer than the view.
     for asker in [Ipv4Addr::new(127, 1, 128, 5), gateway(1), address(1, 250)] {
         assert_eq!(ask(&shop, asker, "web"), at(&[address(1, WEB)]));
     }

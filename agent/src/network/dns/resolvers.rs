@@ -1,4 +1,4 @@
-//! The resolvers of this host, as `/etc/resolv.conf` names them at the moment (resolv.conf(5)). It asks none of them.
+//! Reads the host's resolvers from `/etc/resolv.conf` and builds the resolver lists for containers.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,22 +10,23 @@ use std::time::{Duration, Instant};
 
 use shoal_daemon::routes;
 
-/// Resolvers that are used; resolv.conf(5) says three, too.
+/// Maximum number of resolvers used, the same as in resolv.conf(5).
 pub(super) const RESOLVERS_MAX: usize = 3;
-/// Of the host's resolvers, how many a container may ask when its node's agent does not answer.
+/// Maximum number of fallback resolvers that a container may use when the agent does not respond.
 const SPARE_MAX: usize = 2;
-/// How long the file is taken as it was read.
+/// How long the parsed file is cached.
 const FRESH_MS: u64 = 1_000;
-/// Largest file that is read.
+/// Maximum file size, in bytes.
 const FILE_MAX: u64 = 64 * 1_024;
-/// Where systemd-resolved names the resolvers behind its own, which no container can reach. The Engine looks there, too.
+/// File in which systemd-resolved lists the servers behind its stub resolver, which containers cannot reach.
+/// The Engine reads it too.
 const BEHIND_THE_STUB: &str = "/run/systemd/resolve/resolv.conf";
-/// What the Engine takes where the host names none.
+/// The Engine's default resolver, used if the host has no usable one.
 const ENGINE_DEFAULT: Ipv4Addr = Ipv4Addr::new(8, 8, 8, 8);
-/// Where the host keeps it.
+/// Path of the host's resolver configuration.
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// The host's resolvers, read again when the file changes.
+/// Cached list of the host's resolvers. Changes to the file take effect within `FRESH_MS`.
 #[derive(Debug)]
 pub(super) struct Resolvers {
     path: PathBuf,
@@ -34,7 +35,7 @@ pub(super) struct Resolvers {
 }
 
 impl Resolvers {
-    /// Those of a file, asked at a port (53, but for tests).
+    /// Creates a cache for the file at `path`. `port` is 53 except in tests.
     pub(super) fn new(path: PathBuf, port: u16) -> Self {
         Self {
             path,
@@ -43,10 +44,11 @@ impl Resolvers {
         }
     }
 
-    /// In the file's order, at most `RESOLVERS_MAX`, without those in `not`: a question must not come back to us.
+    /// Returns up to `RESOLVERS_MAX` resolvers in file order. Addresses in `not` are skipped, so that a query
+    /// cannot loop back to the agent.
     ///
     /// # Errors
-    /// When the file cannot be read. One that does not exist names no resolver.
+    /// Fails if the file cannot be read. A missing file counts as empty.
     pub(super) fn list(&self, now: Instant, not: &BTreeSet<Ipv4Addr>) -> io::Result<Vec<SocketAddr>> {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh = Duration::from_millis(FRESH_MS);
@@ -59,7 +61,7 @@ impl Resolvers {
         Ok(others(known, not))
     }
 
-    /// These in the same way, in place of the host's.
+    /// Applies the filter and limit of `list` to a container's own resolvers.
     pub(super) fn these(&self, own: &[IpAddr], not: &BTreeSet<Ipv4Addr>) -> Vec<SocketAddr> {
         others(own.iter().map(|address| (*address, self.port).into()), not)
     }
@@ -73,10 +75,12 @@ fn others(all: impl Iterator<Item = SocketAddr>, not: &BTreeSet<Ipv4Addr>) -> Ve
     others.take(RESOLVERS_MAX).collect()
 }
 
-/// What a container on a network with this gateway is told to ask: the agent, which knows the cluster's names, and for when
-/// it does not answer up to two of those that the task names itself, else of the host's that can be reached from a
-/// container. The Engine keeps the list for the container's life. Whoever names a resolver in the container itself wants
-/// that one, and no other first.
+/// Returns the resolver list for a container on the network with this gateway. The Engine fixes the list for
+/// the container's lifetime.
+///
+/// The agent comes first, because it resolves cluster names. Up to two fallbacks follow: the task's own
+/// resolvers, or else the host's resolvers that a container can reach. If the task's list includes a loopback
+/// address, it is returned unchanged, because a resolver inside the container must not be bypassed.
 #[must_use]
 pub fn container_resolvers(gateway: Ipv4Addr, own: &[String], resolv_conf: &Path) -> Vec<String> {
     let parsed = |text: &String| text.parse::<IpAddr>().ok();
@@ -84,7 +88,8 @@ pub fn container_resolvers(gateway: Ipv4Addr, own: &[String], resolv_conf: &Path
         return own.to_vec();
     }
     let gateway = gateway.to_string();
-    // Engines before 26 let containers ask resolvers of IPv6 beside the first one, not after it.
+    // Engines before version 26 let containers query IPv6 resolvers alongside the first resolver, and not as
+    // a fallback.
     let reached = |text: &&String| parsed(text).is_none_or(|address| address.is_ipv4());
     let mut others: Vec<String> = own.iter().filter(reached).cloned().collect();
     if others.is_empty() {
@@ -96,14 +101,14 @@ pub fn container_resolvers(gateway: Ipv4Addr, own: &[String], resolv_conf: &Path
     others
 }
 
-/// The host's resolvers that are elsewhere.
+/// Returns the host's IPv4 resolvers, except loopback addresses, which a container cannot reach.
 #[must_use]
 pub fn reachable(resolv_conf: &Path) -> Vec<Ipv4Addr> {
     routes::resolvers(&text_of(resolv_conf).unwrap_or_default())
 }
 
-/// Whom the Engine lets a container on a network of its own ask first, when nothing was said at its start: the host's
-/// first resolver that can be reached from a container, else a public one.
+/// Returns the first resolver that the Engine gives to a container started without DNS options: the first
+/// host resolver that containers can reach, or else a public one.
 #[must_use]
 pub fn engine_resolver(resolv_conf: &Path) -> Ipv4Addr {
     let first = |path: &Path| reachable(path).into_iter().next();
@@ -125,8 +130,8 @@ fn text_of(path: &Path) -> io::Result<String> {
     }
 }
 
-/// Each resolver once, in the file's order. The last lines of a file too long for the host's own resolver count, too:
-/// the first ones may be ours.
+/// Parses the `nameserver` lines, in order and without duplicates. Entries beyond the limit of the host's
+/// libc are included, because the first ones may be the agent's gateways.
 fn parsed(text: &str, port: u16) -> Vec<SocketAddr> {
     let mut found = Vec::new();
     for line in text.lines() {
@@ -140,7 +145,7 @@ fn parsed(text: &str, port: u16) -> Vec<SocketAddr> {
     found
 }
 
-/// `192.0.2.1`, `2001:db8::1` or `fe80::1%eth0`.
+/// Parses an address such as `192.0.2.1`, `2001:db8::1` or `fe80::1%eth0`.
 fn address(word: &str, port: u16) -> Option<SocketAddr> {
     if let Some((address, link)) = word.split_once('%') {
         let address: Ipv6Addr = address.parse().ok()?;
@@ -148,7 +153,7 @@ fn address(word: &str, port: u16) -> Option<SocketAddr> {
         return Some(SocketAddrV6::new(address, port, 0, index).into());
     }
     let address = match word.parse().ok()? {
-        // That is what it means to the host's own resolver.
+        // The host's libc treats an unspecified address as loopback.
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => IpAddr::V6(Ipv6Addr::LOCALHOST),
         address => address,

@@ -1,5 +1,5 @@
-//! A view turned into tables, once, so that a question costs the same whatever the number of tasks. Pure.
-//! What the tables mean for a question is decided in `names`.
+//! DNS lookup tables. They are built once per view, so that the cost of a query does not grow with the number
+//! of tasks in the view. The resolution rules are in `names`.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,67 +12,66 @@ use shoal_proto::subnet::Subnet;
 
 use crate::network::view::{Endpoint, EndpointState, Inside, View, has_ipv6};
 
-/// Everything that is looked up.
+/// All lookup tables for one view.
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    /// Those with IPv6 first, as ways out are chosen, then in the order of their networks' names.
+    /// One zone per network, in search order: dual-stack networks first, as for default routes, then by name.
     pub(super) zones: Vec<Zone>,
-    /// Tasks by each of their addresses.
+    /// Tasks, indexed by each of their addresses.
     pub(super) askers: HashMap<Ipv4Addr, Arc<Asker>>,
 }
 
-/// Who asks.
+/// A container that sends queries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Asker {
-    /// Its networks as places in `Table::zones`, ascending.
+    /// The client's networks, as ascending indexes into `Table::zones`.
     pub(super) zones: Vec<usize>,
-    /// Its service's name in lower case; none for a container started by hand.
+    /// Lowercase name of the client's service, or `None` for a standalone container.
     pub(super) service: Option<String>,
 }
 
-/// The names of one network.
+/// The DNS records of one network.
 #[derive(Debug)]
 pub(super) struct Zone {
     network: NetworkId,
-    /// The network's name in lower case.
+    /// Lowercase network name.
     pub(super) name: String,
     pub(super) subnet: Subnet,
     prefix: Option<Prefix>,
-    /// Who answers to a name, by the name in lower case.
+    /// Services by lowercase name or alias.
     pub(super) holders: HashMap<String, Holders>,
-    /// Each service of the network.
     pub(super) services: HashMap<ServiceId, Here>,
-    /// Names of addresses.
+    /// PTR records.
     pub(super) pointers: HashMap<Ipv4Addr, String>,
-    /// The tasks with a hostname or short container id, by that name in lower case.
+    /// Tasks by lowercase hostname or short container id.
     pub(super) hosts: HashMap<String, Vec<(ServiceId, TaskId)>>,
     /// Whether the network has no route to the outside.
     pub(super) is_internal: bool,
 }
 
-/// Who answers to one name.
+/// The services that share one name.
 #[derive(Debug, Default)]
 pub(super) struct Holders {
-    /// The service of that name.
+    /// The service with this name.
     pub(super) service: Option<ServiceId>,
-    /// Those with that alias, ascending, each once.
+    /// The services with this alias, sorted and without duplicates.
     pub(super) aliased: Vec<ServiceId>,
 }
 
-/// A service on a network.
+/// A service's records on one network.
 #[derive(Debug)]
 pub(super) struct Here {
-    /// In lower case.
+    /// Lowercase service name.
     pub(super) name: String,
     pub(super) mode: EndpointMode,
     pub(super) virtual_ip: Option<Ipv4Addr>,
-    /// In which all of these have IPv6 addresses, too; none where the network has none.
+    /// The network's IPv6 prefix, or `None` if it is IPv4-only.
     pub(super) prefix: Option<Prefix>,
-    /// Ascending by id: the newest last.
+    /// Tasks sorted by id, so the newest is last.
     pub(super) members: Vec<Member>,
 }
 
-/// A task on a network.
+/// A task's records on one network.
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) task: TaskId,
@@ -80,19 +79,19 @@ pub(super) struct Member {
     pub(super) node: NodeId,
     pub(super) address: Ipv4Addr,
     pub(super) state: EndpointState,
-    /// Whether its host has IPv6.
+    /// Whether the task's host has IPv6.
     pub(super) has_ipv6: bool,
-    /// In lower case.
+    /// Lowercase aliases.
     aliases: Vec<String>,
 }
 
 impl Member {
-    /// Whether new connections are for it.
+    /// Returns whether the task accepts new connections.
     pub(super) fn is_ready(&self) -> bool {
         self.state == EndpointState::Ready
     }
 
-    /// Whether it answers to a name of its service: the service's own, or an alias that the task has.
+    /// Returns whether the task has this alias. `None` stands for the service name, which always matches.
     pub(super) fn answers_to(&self, alias: Option<&str>) -> bool {
         alias.is_none_or(|alias| self.aliases.iter().any(|own| own == alias))
     }
@@ -118,7 +117,7 @@ impl Table {
             askers: HashMap::new(),
         };
         for zone in &mut table.zones {
-            // Tasks that do not reach each other have no use for each other's names.
+            // Tasks on an isolated network cannot reach each other, so it has no records.
             if view.networks[&zone.network].inside == Inside::Together {
                 zone.take_services(view);
             }
@@ -154,7 +153,7 @@ impl Table {
 }
 
 impl Zone {
-    /// The IPv4 address of this network that an address is, or lies beside; none where it is of no such.
+    /// Returns the IPv4 form of an IPv4 or IPv6 address, or `None` if the address is outside this network.
     pub(super) fn holds(&self, address: IpAddr) -> Option<Ipv4Addr> {
         let beside = match address {
             IpAddr::V4(address) => Some(address),

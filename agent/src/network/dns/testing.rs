@@ -1,4 +1,5 @@
-//! A small cluster for tests of names: built by hand, the networks of loopback addresses so that real sockets can ask.
+//! View builders for the DNS tests. The networks use loopback addresses, so that tests can query from real
+//! sockets.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -12,12 +13,12 @@ use crate::network::view::{
     Endpoint, EndpointState, Inside, Network, Outside, Overlay, Secrecy, Service, View,
 };
 
-/// Host `host` of network `n`, which is 127.n.0.0/16.
+/// Returns an address on network `n`, which is `127.n.0.0/16`.
 pub(super) fn address(n: u8, host: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, n, 0, host)
 }
 
-/// Node 1's view of a cluster without anything.
+/// Returns node 1's view of an empty cluster.
 pub(super) fn view() -> View {
     let overlay = Overlay {
         subnet: block(Ipv4Addr::new(10, 255, 0, 0), 16),
@@ -28,7 +29,7 @@ pub(super) fn view() -> View {
     View::new(node(1), overlay)
 }
 
-/// Adds network `n`; node 1's gateway on it is `address(n, 1)` of its third byte 128.
+/// Adds network `n`. Node 1's gateway on it is `127.n.128.0`.
 pub(super) fn add_network(view: &mut View, n: u8, name: &str) {
     let own = block(gateway(n), 28);
     let added = Network {
@@ -52,7 +53,8 @@ pub(super) fn gateway(n: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, n, 128, 0)
 }
 
-/// Adds service `s` on networks, with its aliases there. Its virtual IPs are `address(network, 200 + s)`.
+/// Adds service `s` to the given networks, with its aliases on each. Its virtual IPs are `address(network,
+/// 200 + s)`.
 pub(super) fn add_service(view: &mut View, s: u8, name: &str, on: &[(u8, &[&str])]) {
     let aliases = |(n, aliases): &(u8, &[&str])| {
         let aliases = aliases.iter().map(|alias| (*alias).to_owned());
@@ -71,14 +73,15 @@ pub(super) fn add_service(view: &mut View, s: u8, name: &str, on: &[(u8, &[&str]
     view.services.insert(service(s), added);
 }
 
-/// Makes a service one that is answered by its tasks.
+/// Switches service `s` to DNS round-robin mode.
 pub(super) fn without_virtual_ip(view: &mut View, s: u8) {
     let changed = view.services.get_mut(&service(s)).expect("it was added");
     changed.mode = EndpointMode::DnsRoundRobin;
     changed.addresses.clear();
 }
 
-/// Adds ready task `t` of service `s` on the service's networks: `address(network, t)`, slot `slot`, on node 1.
+/// Adds ready task `t` of service `s` on node 1. It gets `address(network, t)` on each of the service's
+/// networks.
 pub(super) fn add_task(view: &mut View, t: u16, s: u8, slot: Option<u64>) {
     let of = &view.services[&service(s)];
     let [high, low] = t.to_be_bytes();

@@ -1,8 +1,7 @@
-//! Connections that the kernel tracks: those that lead to tasks which are no more, or take none any more, are ended.
-//! Which tasks those are is decided elsewhere.
+//! Minimal conntrack client. Deletes, counts and re-marks the connections to given task addresses.
 //!
-//! Written by hand over a netlink socket: a dump, a comparison of addresses and the same tuple sent back is all that is
-//! needed of the protocol.
+//! It encodes the netlink messages itself, because it needs little of the protocol: dump the table, compare
+//! addresses, and send a tuple back.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +15,7 @@ use super::{Ended, Led};
 use crate::network::ours::upgraded_mark;
 use crate::network::side::{Block, Family};
 
-/// Subsystem of connection tracking in the upper byte of a message's type.
+/// `NFNL_SUBSYS_CTNETLINK`, the upper byte of the message type.
 const SUBSYSTEM: u16 = 1;
 /// Without `NLM_F_CREATE`, updates an existing connection.
 const UPDATE: u16 = SUBSYSTEM << 8;
@@ -26,43 +25,44 @@ const DONE: u16 = 3;
 const ERROR: u16 = 2;
 const REQUEST: u16 = 0x01;
 const DUMP: u16 = 0x300;
-/// `AF_UNSPEC`: of any family.
+/// `AF_UNSPEC`, which selects all address families.
 const ANY: u8 = 0;
-/// Attributes of a connection: its tuple from the caller's side and from the other, its number, its zone.
+/// Connection attributes: `CTA_TUPLE_ORIG`, `CTA_TUPLE_REPLY`, `CTA_ID` and `CTA_ZONE`.
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const NUMBER: u16 = 12;
 const ZONE: u16 = 18;
 /// `CTA_MARK`, in network byte order.
 const MARK: u16 = 8;
-/// Attributes of a tuple, and below them.
+/// Tuple attributes (`CTA_TUPLE_IP`, `CTA_TUPLE_PROTO`), followed by the attributes nested in them.
 const ADDRESSES: u16 = 1;
 const PROTOCOL: u16 = 2;
 const SOURCE: u16 = 1;
 const DESTINATION: u16 = 2;
-/// The same of IPv6.
+/// `CTA_IP_V6_SRC` and `CTA_IP_V6_DST`.
 const SOURCE6: u16 = 3;
 const DESTINATION6: u16 = 4;
 const PROTOCOL_NUMBER: u16 = 1;
 const UDP: u8 = 17;
-/// Attributes of what is known beside, down to the state of a TCP connection.
+/// Attribute path to the TCP state: `CTA_PROTOINFO`, `CTA_PROTOINFO_TCP`, `CTA_PROTOINFO_TCP_STATE`.
 const STATES: u16 = 4;
 const OF_TCP: u16 = 1;
 const STATE: u16 = 1;
-/// Both sides have said that they are done.
+/// TCP state `TIME_WAIT`: both sides have closed.
 const OVER: u8 = 7;
-/// Addresses for which the kernel is asked one by one; each question walks along all connections.
+/// Maximum number of addresses to dump one at a time with a kernel-side filter. Every dump walks the whole
+/// table.
 const PICKED_MAX: usize = 4;
-/// Which connections a list is to hold, and below it the parts of the other side's tuple that they are picked by.
+/// `CTA_FILTER`, followed by its nested attribute and flag that match on the source of the reply tuple.
 const FILTER: u16 = 25;
 const FILTER_BY_REPLY: u16 = 2;
 const BY_SOURCE: u32 = 1;
-/// From the first packet to the last before the end is agreed on (`SYN_SENT` to `CLOSE_WAIT`).
+/// TCP states of a live connection, `SYN_SENT` through `CLOSE_WAIT`.
 const ALIVE: std::ops::RangeInclusive<u8> = 1..=5;
-/// Written together with the kind of an attribute that holds others.
+/// `NLA_F_NESTED`, set in the type of an attribute that contains others.
 const NESTED: u16 = 0x8000;
 
-/// Ends those connections; answers how many. Blocks.
+/// Deletes the matching conntrack entries and returns their number. Blocks.
 pub(super) fn end(ended: &Ended) -> io::Result<usize> {
     let ending = open()?;
     let mut count = 0;
@@ -70,7 +70,7 @@ pub(super) fn end(ended: &Ended) -> io::Result<usize> {
     each(&to, |tracked| {
         if tracked.ends(ended) {
             count += 1;
-            // One that ended by itself meanwhile is no error, and no answer is asked for.
+            // No ack is requested, so an entry that has expired in the meantime causes no error.
             let family = family(tracked.answers);
             ending.send(&request((DELETE, family), 0, &name(tracked.attributes)), 0)?;
         }
@@ -79,8 +79,8 @@ pub(super) fn end(ended: &Ended) -> io::Result<usize> {
     Ok(count)
 }
 
-/// How many TCP connections from outside of the cluster's networks, or through published ports, lead to those tasks.
-/// Blocks.
+/// Counts the live TCP connections to these tasks that come from outside the cluster networks or through a
+/// published port. Blocks.
 pub(super) fn count(led: &Led) -> io::Result<usize> {
     let mut count = 0;
     each(&led.to, |tracked| {
@@ -116,8 +116,10 @@ fn open() -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Calls for each connection that leads to one of these, and for others: the kernel picks out those of a few addresses,
-/// an old one (before Linux 5.8) lists all.
+/// Calls `see` for every connection to one of these addresses. It may also be called for other connections.
+///
+/// For a few addresses the dump is filtered by the kernel. Kernels before 5.8 ignore the filter and list
+/// every entry.
 fn each(to: &BTreeSet<IpAddr>, mut see: impl FnMut(&Tracked) -> io::Result<()>) -> io::Result<()> {
     let socket = open()?;
     if to.len() > PICKED_MAX {
@@ -153,7 +155,7 @@ fn list(socket: &Socket, mut see: impl FnMut(&Tracked) -> io::Result<()>) -> io:
     }
 }
 
-/// Attributes of a request for connections that are answered from there.
+/// Builds the attributes of a dump request that filters on the reply source address.
 fn leading_to(address: IpAddr) -> Vec<u8> {
     let mut source = Vec::new();
     match address {
@@ -170,19 +172,19 @@ fn leading_to(address: IpAddr) -> Vec<u8> {
     attributes
 }
 
-/// A connection.
+/// A conntrack entry.
 struct Tracked<'a> {
     attributes: &'a [u8],
-    /// Who called, and what address.
+    /// Source and destination of the original direction.
     caller: IpAddr,
     called: IpAddr,
-    /// Who answers, whatever was called.
+    /// Source of the reply direction, which is the destination after DNAT.
     answers: IpAddr,
     protocol: u8,
 }
 
 impl<'a> Tracked<'a> {
-    /// None for one that is of neither family.
+    /// Parses an entry. Returns `None` unless it is IPv4 or IPv6.
     fn read(attributes: &'a [u8]) -> Option<Self> {
         let original = attribute(attributes, ORIGINAL)?;
         let reply = attribute(attributes, REPLY)?;
@@ -204,8 +206,10 @@ impl<'a> Tracked<'a> {
         })
     }
 
-    /// One that is over stays: the kernel forgets it when its port is used again. That may be while this runs, and the new
-    /// connection has the name of the old one.
+    /// Returns whether this entry must be deleted.
+    ///
+    /// Entries in `TIME_WAIT` are kept. The kernel recycles them when the port is reused, possibly during the
+    /// dump, and the delete request would then match the new connection.
     fn ends(&self, ended: &Ended) -> bool {
         let datagrams = self.protocol == UDP;
         let leads = ended.gone.contains(&self.answers) || datagrams && ended.aside.contains(&self.answers);
@@ -226,7 +230,7 @@ impl<'a> Tracked<'a> {
             .map(u32::from_be_bytes)
     }
 
-    /// Of a TCP connection.
+    /// Returns the TCP state, or `None` for other protocols.
     fn state(&self) -> Option<u8> {
         let states = attribute(self.attributes, STATES)?;
         let state = attribute(attribute(states, OF_TCP)?, STATE)?;
@@ -234,7 +238,7 @@ impl<'a> Tracked<'a> {
     }
 }
 
-/// By what a connection is named to the kernel.
+/// Returns the attributes that identify an entry in a request.
 fn name(attributes: &[u8]) -> Vec<u8> {
     let mut name = Vec::new();
     for (kind, nested) in [(ORIGINAL, NESTED), (NUMBER, 0), (ZONE, 0)] {
@@ -245,7 +249,7 @@ fn name(attributes: &[u8]) -> Vec<u8> {
     name
 }
 
-/// `AF_INET` and `AF_INET6`.
+/// Returns `AF_INET` or `AF_INET6`.
 fn family(of: IpAddr) -> u8 {
     match Family::of(of) {
         Family::V4 => 2,
@@ -258,7 +262,7 @@ fn request((kind, family): (u16, u8), flags: u16, attributes: &[u8]) -> Vec<u8> 
     let mut message = length.to_ne_bytes().to_vec();
     message.extend(kind.to_ne_bytes());
     message.extend((REQUEST | flags).to_ne_bytes());
-    // Sequence and port: one request at a time.
+    // Sequence number and port id. Zero is enough, because only one request is in flight.
     message.extend([0; 8]);
     message.extend([family, 0, 0, 0]);
     message.extend(attributes);

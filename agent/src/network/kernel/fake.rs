@@ -1,4 +1,4 @@
-//! A kernel in memory for tests: it obeys, and refuses what a real one would refuse.
+//! In-memory kernel for tests. It applies operations and rejects those that a real kernel would reject.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -16,7 +16,7 @@ use crate::network::side::Block;
 use crate::network::table::{Change, FoundRuleset};
 use crate::network::{beside, wireguard};
 
-/// The fake. Its contents can be changed by hand, as somebody else would.
+/// An in-memory `Kernel`. Tests can edit its state directly to simulate another program.
 #[derive(Debug, Default)]
 pub struct FakeKernel {
     found: Mutex<Found>,
@@ -29,7 +29,7 @@ pub struct FakeKernel {
 }
 
 impl FakeKernel {
-    /// A kernel that holds this.
+    /// Creates a kernel with this initial state.
     #[must_use]
     pub fn new(found: Found) -> Self {
         Self {
@@ -38,17 +38,17 @@ impl FakeKernel {
         }
     }
 
-    /// The connections it was asked to end, since it was asked this last.
+    /// Returns and clears the recorded requests to delete conntrack entries.
     pub fn ended(&self) -> Vec<Ended> {
         std::mem::take(&mut lock(&self.ended))
     }
 
-    /// How often all of it was looked at.
+    /// Returns the number of full reads so far.
     pub fn looks(&self) -> usize {
         self.looks.load(Ordering::Relaxed)
     }
 
-    /// Tells whoever watches that something happened.
+    /// Sends an event to the subscriber, if there is one.
     pub fn tell(&self, sight: Sight) {
         let watcher = lock(&self.watcher);
         watcher
@@ -56,12 +56,13 @@ impl FakeKernel {
             .for_each(|watcher| drop(watcher.send(sight.clone())));
     }
 
-    /// From now on steps whose name begins so are refused; none: all are carried out.
+    /// Makes every operation fail if its name starts with one of these prefixes. An empty list restores
+    /// normal behaviour.
     pub fn refuse(&self, steps: &[&'static str]) {
         *lock(&self.refusals) = steps.iter().copied().collect();
     }
 
-    /// From now on it is one that was built without these.
+    /// Sets the features that the kernel lacks.
     pub fn lack(&self, features: &[Feature]) {
         *lock(&self.lacking) = features.iter().copied().collect();
     }
@@ -71,7 +72,7 @@ impl FakeKernel {
         *lock(&self.misread) = distort;
     }
 
-    /// What it holds, to be looked at or changed.
+    /// Locks the state for reading or editing.
     pub fn found(&self) -> MutexGuard<'_, Found> {
         lock(&self.found)
     }
@@ -165,7 +166,7 @@ impl Kernel for FakeKernel {
     }
 }
 
-/// A new device brings settings at their defaults.
+/// Adds the sysctls that appear with a new device, at their default values.
 fn reveal_settings(found: &mut Found, lane: Lane) {
     let settings = sysctls(&Local::default(), &[lane]).into_keys();
     let of_six = sysctls6(&Local::default(), &[lane], std::iter::empty()).into_keys();

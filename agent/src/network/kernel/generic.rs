@@ -1,4 +1,5 @@
-//! WireGuard in the kernel, set and asked over generic netlink. Messages are pure; [`Generic`] alone speaks, and blocks.
+//! Configures kernel WireGuard over generic netlink. [`Generic`] does the blocking I/O; the other functions
+//! only encode and parse messages.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -24,17 +25,17 @@ use crate::network::wireguard::{Change, Peer, Seen, SeenPeer};
 /// Maximum number of peers in one message. A netlink attribute holds at most 64 KiB, and a peer takes about 100 bytes.
 const PEERS_PER_MESSAGE: usize = 256;
 
-/// The kernel's WireGuard.
+/// Generic netlink client for kernel WireGuard.
 pub(super) struct Generic {
     socket: Socket,
     family: u16,
 }
 
 impl Generic {
-    /// Finds it.
+    /// Opens a socket and resolves the `wireguard` family.
     ///
     /// # Errors
-    /// When the kernel has none, or does not answer.
+    /// Fails if the kernel has no WireGuard or the request fails.
     pub(super) fn open() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_GENERIC)?;
         socket.bind_auto()?;
@@ -54,24 +55,24 @@ impl Generic {
         Ok(found)
     }
 
-    /// How our device is set.
+    /// Reads the configuration of the managed device.
     ///
     /// # Errors
-    /// When it is not there.
+    /// Fails if the device does not exist.
     pub(super) fn look(&self) -> io::Result<Seen> {
         let answers = self.ask(self.message(WireguardCmd::GetDevice, Vec::new()), NLM_F_DUMP)?;
         let mut seen = Seen::default();
-        // A long list of peers comes in several messages.
+        // A long peer list is split across several messages.
         answers
             .iter()
             .for_each(|answer| read(&mut seen, &answer.payload.attributes));
         Ok(seen)
     }
 
-    /// Says a change to our device.
+    /// Applies a change to the managed device.
     ///
     /// # Errors
-    /// When it refuses.
+    /// Fails if the kernel rejects a message.
     pub(super) fn set(&self, change: &Change) -> io::Result<()> {
         for attributes in batches(change) {
             self.ask(self.message(WireguardCmd::SetDevice, attributes), NLM_F_ACK)?;
@@ -215,7 +216,7 @@ mod tests {
         let wish = wish(&[1, 2]);
         let said = change(&wish, &Seen::default(), None).expect("all of it");
         let mut told = batches(&said).concat();
-        // It tells the public key where it was given the private one.
+        // The kernel derives the public key from the private key and reports it.
         told.push(WireguardAttribute::PublicKey(*wish.key.public().as_bytes()));
         let mut is = Seen::default();
         read(&mut is, &told);

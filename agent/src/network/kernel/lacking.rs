@@ -1,4 +1,4 @@
-//! Asks the kernel for each thing that it may have been built without. Nothing is made or changed by that.
+//! Probes the kernel for optional features, using requests that change no state.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -20,14 +20,15 @@ impl Linux {
     pub(super) async fn ask_for_features(&self) -> BTreeSet<Feature> {
         let mut lacking = nft::lacking(&self.runs).await;
         let refused = |asked: Result<(), KernelError>| asked.is_err_and(|error| is_lacking(&error));
-        // Without a number none is made. Where there can be none at all, that is said first.
+        // Without a VNI the request always fails. A kernel without VXLAN fails it earlier, with a different
+        // error.
         let mut tunnel = LinkMessage::default();
         tunnel.attributes = vec![LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Vxlan)])];
         let (tunnel, flags) = (Message::NewLink(tunnel), NLM_F_CREATE | NLM_F_EXCL);
         if refused(self.change(tunnel, flags, "a tunnel without a number").await) {
             lacking.insert(Feature::Vxlan);
         }
-        // Nobody has one there.
+        // Deleting a rule at an unused priority is harmless.
         let rule = Message::DelRule(messages::rule(&Rule {
             family: Family::V4,
             preference: ours::RULE_END + 1,

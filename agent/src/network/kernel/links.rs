@@ -1,4 +1,4 @@
-//! Devices as netlink messages, and back: the tunnel, our bridges and their ports. Nothing is sent from here.
+//! Builds and parses rtnetlink link messages for tunnels, managed bridges and bridge ports. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -11,7 +11,7 @@ use rtnetlink::packet_route::link::{
 use crate::network::model::{Device, FoundDevice, Lane, Port, Tunnel, Up};
 use crate::network::ours::{DEVICE_PREFIX, WIREGUARD_DEVICE};
 
-/// A tunnel, to be made.
+/// Builds the message that creates a VXLAN device.
 pub(super) fn tunnel(lane: Lane, device: &Device) -> LinkMessage {
     let tunnel = device.tunnel;
     let mut info = vec![
@@ -34,14 +34,14 @@ pub(super) fn tunnel(lane: Lane, device: &Device) -> LinkMessage {
     message
 }
 
-/// The device of a name, as a question.
+/// Builds the message that looks up a device by name.
 pub(super) fn named(name: &str) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(name.to_owned()));
     message
 }
 
-/// A device to be brought up.
+/// Builds the message that brings a device up.
 pub(super) fn raised(index: u32) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
@@ -50,7 +50,7 @@ pub(super) fn raised(index: u32) -> LinkMessage {
     message
 }
 
-/// A device with another largest packet.
+/// Builds the message that sets a device's MTU.
 pub(super) fn sized(index: u32, mtu: u32) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
@@ -58,7 +58,7 @@ pub(super) fn sized(index: u32, mtu: u32) -> LinkMessage {
     message
 }
 
-/// A port of a bridge to be set.
+/// Builds the message that sets the mode of a bridge port.
 pub(super) fn set_port(index: u32, how: Port) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.header.index = index;
@@ -73,27 +73,27 @@ pub(super) fn set_port(index: u32, how: Port) -> LinkMessage {
     message
 }
 
-/// All devices of the node that matter.
+/// Summary of the node's network devices.
 #[derive(Debug, Default)]
 pub(super) struct Links {
-    /// The tunnels' devices and their indexes.
+    /// Index and state of each tunnel device.
     pub(super) devices: BTreeMap<Lane, (u32, FoundDevice)>,
-    /// Index of the WireGuard device, while it is up.
+    /// Index of the WireGuard device, if it is up.
     pub(super) wireguard: Option<u32>,
-    /// Bridges with a name of ours, and their ports.
+    /// Managed bridges and their ports.
     pub(super) bridges: BTreeMap<String, BTreeSet<String>>,
-    /// Their indexes.
+    /// Indexes of the managed bridges.
     pub(super) indexes: BTreeMap<String, u32>,
     /// Names of all devices, by index.
     pub(super) names: BTreeMap<u32, String>,
-    /// How the ports are set.
+    /// Modes of the managed bridges' ports.
     pub(super) ports: BTreeMap<String, Port>,
-    /// Largest packets of all devices, by index.
+    /// MTUs of all devices, by index.
     pub(super) mtus: BTreeMap<u32, u32>,
 }
 
 impl Links {
-    /// From a list of all devices.
+    /// Parses a full link dump.
     pub(super) fn read(messages: &[LinkMessage]) -> Self {
         let mut links = Self::default();
         let mut indexes = BTreeMap::new();
@@ -129,13 +129,12 @@ impl Links {
     }
 }
 
-/// Whether it is a bridge with a name of ours.
+/// Returns whether the link is a bridge with Shoal's name prefix.
 pub(super) fn is_our_bridge(message: &LinkMessage) -> bool {
     let named = name(message).is_some_and(|name| name.starts_with(DEVICE_PREFIX));
     named && kind(message) == Some(&InfoKind::Bridge)
 }
 
-/// Its name.
 pub(super) fn name(message: &LinkMessage) -> Option<&str> {
     message.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::IfName(name) => Some(name.as_str()),
@@ -143,7 +142,7 @@ pub(super) fn name(message: &LinkMessage) -> Option<&str> {
     })
 }
 
-/// Its largest packet, bytes.
+/// Returns the link's MTU, or 0 if the message has none.
 pub(super) fn mtu(message: &LinkMessage) -> u32 {
     let mtu = message.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::Mtu(mtu) => Some(*mtu),
@@ -152,7 +151,7 @@ pub(super) fn mtu(message: &LinkMessage) -> u32 {
     mtu.unwrap_or_default()
 }
 
-/// The bridge that it is a port of, by index.
+/// Returns the index of the bridge that the link is a port of.
 pub(super) fn controller(message: &LinkMessage) -> Option<u32> {
     message.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::Controller(index) => Some(*index),
@@ -168,7 +167,6 @@ fn infos(message: &LinkMessage) -> impl Iterator<Item = &LinkInfo> {
     infos.flatten()
 }
 
-/// What it is.
 pub(super) fn kind(message: &LinkMessage) -> Option<&InfoKind> {
     infos(message).find_map(|info| match info {
         LinkInfo::Kind(kind) => Some(kind),
@@ -176,7 +174,7 @@ pub(super) fn kind(message: &LinkMessage) -> Option<&InfoKind> {
     })
 }
 
-/// How a port is set.
+/// Parses the mode of a bridge port.
 pub(super) fn read_port(message: &LinkMessage) -> Port {
     let has = |setting: &InfoBridgePort| {
         infos(message).any(|info| match info {
@@ -217,7 +215,7 @@ fn read_tunnel(message: &LinkMessage) -> Option<Tunnel> {
             InfoVxlan::Local(address) => local = Some(*address),
             InfoVxlan::Port(number) => port = Some(*number),
             InfoVxlan::Link(index) => over = Some(*index).filter(|index| *index != 0),
-            // One that learns believes whoever sends.
+            // A device with MAC learning trusts any sender, so it is not a valid tunnel.
             InfoVxlan::Learning(true) => return None,
             _ => {}
         }

@@ -1,5 +1,5 @@
-//! The kernel of this host: routing through netlink, the ruleset through `nft`, settings through `/proc/sys`.
-//! It touches nothing that is not ours by the names and numbers in `ours`.
+//! The Linux implementation of `Kernel`. It uses netlink for devices and routing, `nft` for the ruleset and
+//! `/proc/sys` for sysctls. It touches only objects identified by the names and numbers in `ours`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -31,22 +31,22 @@ use crate::network::settings::{sysctls, sysctls6};
 use crate::network::side::Block;
 use crate::network::{beside, wireguard};
 
-/// The kernel of the network namespace in which the agent runs.
+/// The kernel, as seen from the agent's network namespace.
 #[derive(Debug)]
 pub struct Linux {
     handle: rtnetlink::Handle,
     connection: tokio::task::JoinHandle<()>,
-    /// Indexes of the tunnels' devices since they were last looked up.
+    /// Cached indexes of the tunnel devices.
     devices: Mutex<Devices>,
-    /// Indexes of our bridges, in the same way.
+    /// Cached indexes of the managed bridges.
     bridges: Mutex<BTreeMap<String, u32>>,
     pub(super) runs: OwnRuns,
-    /// The program that seals, where the kernel cannot.
+    /// Userspace WireGuard, used if the kernel has no WireGuard.
     pub(super) program: Program,
     firewalld: beside::Firewalld,
-    /// Asked once.
+    /// Support for conntrack timeout policies, probed once.
     memory: tokio::sync::OnceCell<Memory>,
-    /// Held alone for a list: the kernel answers no second one over the same socket.
+    /// Locked exclusively for a dump, because the kernel allows only one dump at a time per socket.
     asking: tokio::sync::RwLock<()>,
 }
 
@@ -57,18 +57,18 @@ impl Drop for Linux {
 }
 
 impl Linux {
-    /// Opens a netlink socket. Must be called within a runtime.
+    /// Opens a netlink socket. Requires a tokio runtime.
     ///
     /// # Errors
-    /// When the kernel gives none.
+    /// Fails if the socket cannot be opened.
     pub fn open() -> Result<Self, KernelError> {
         Self::open_with(Program::default())
     }
 
-    /// The same, with another program that seals.
+    /// Like `open`, but with a custom userspace WireGuard executable and socket.
     ///
     /// # Errors
-    /// When the kernel gives none.
+    /// Fails if the netlink socket cannot be opened.
     pub fn open_with(program: Program) -> Result<Self, KernelError> {
         let (connection, handle, _messages) = rtnetlink::new_connection().map_err(KernelError::Open)?;
         Ok(Self {
@@ -128,7 +128,7 @@ impl Linux {
         })
     }
 
-    /// Index of a tunnel's device.
+    /// Returns the index of a tunnel device, from the cache if possible.
     async fn device(&self, lane: Lane) -> Result<u32, KernelError> {
         if let Some(known) = self.known().get(&lane) {
             return Ok(*known);
@@ -142,7 +142,7 @@ impl Linux {
         self.devices.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Index of a bridge of ours.
+    /// Returns the index of a managed bridge, from the cache if possible.
     async fn bridge(&self, name: &str) -> Result<u32, KernelError> {
         let known = self.bridges().get(name).copied();
         match known {
@@ -161,7 +161,7 @@ impl Linux {
         self.bridges.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the node says on a bridge.
+    /// Applies an operation on a bridge's link-local address or NDP proxy entries.
     async fn apply_to_bridge(&self, op: &Op, what: &str) -> Result<(), KernelError> {
         let (message, flags) = match op {
             Op::AddAsking(bridge) => {
@@ -252,7 +252,8 @@ impl Linux {
         gone(removal.await)
     }
 
-    /// A device goes, or has gone since it was looked at: the program's goes with it, and with that the tunnel over it.
+    /// Deletes a device. It may already be gone: the userspace WireGuard device disappears with its process,
+    /// and takes the tunnel on top of it along.
     pub(super) async fn remove_link(&self, index: u32, what: &str) -> Result<(), KernelError> {
         let mut message = LinkMessage::default();
         message.header.index = index;
@@ -282,7 +283,7 @@ impl Kernel for Linux {
         let devices = links.devices.iter();
         *self.known() = devices.map(|(lane, (index, _))| (*lane, *index)).collect();
         let before = std::mem::replace(&mut *self.bridges(), links.indexes.clone());
-        // What lay on a bridge went with it, also where another has its name by now.
+        // A deleted bridge loses its addresses and proxy entries, even if a new bridge has the same name.
         let same = |bridge: &String| before.get(bridge) == self.bridges().get(bridge);
         found.proxies.retain(|proxy| same(&proxy.bridge));
         found.asking.retain(same);
@@ -372,7 +373,7 @@ impl Kernel for Linux {
     }
 }
 
-/// Asks about tracked connections, off the runtime's threads.
+/// Runs a conntrack operation on the blocking thread pool.
 async fn connections(
     ask: impl FnOnce() -> std::io::Result<usize> + Send + 'static,
 ) -> Result<usize, KernelError> {
@@ -381,7 +382,7 @@ async fn connections(
     asked.map_err(KernelError::Connections)
 }
 
-/// Names what the kernel cannot do where that is why it refused.
+/// Replaces an "unsupported" error with one that names the missing feature.
 pub(super) fn lacks(error: KernelError, what: Feature) -> KernelError {
     if is_lacking(&error) {
         KernelError::Lacks(what)
@@ -390,12 +391,12 @@ pub(super) fn lacks(error: KernelError, what: Feature) -> KernelError {
     }
 }
 
-/// Whether it refused because it was built without.
+/// Returns whether the error means that the kernel lacks a feature.
 pub(super) fn is_lacking(error: &KernelError) -> bool {
     matches!(refusal(error), Some(Errno::OPNOTSUPP | Errno::AFNOSUPPORT))
 }
 
-/// What is not there is removed already.
+/// Treats the deletion of a missing device as success.
 fn gone(removal: Result<(), KernelError>) -> Result<(), KernelError> {
     removal.or_else(|error| match refusal(&error) {
         Some(Errno::NODEV) => Ok(()),

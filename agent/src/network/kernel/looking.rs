@@ -1,4 +1,5 @@
-//! Reads what the kernel holds of ours, and what matters to us of others, by netlink. It changes nothing.
+//! Reads addresses, neighbours, routes and routing rules over netlink: the managed objects, and the host
+//! state that they depend on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -19,21 +20,23 @@ use crate::network::model::{Found, Interface, Lane, Proxy};
 use crate::network::settings::{FORWARDING, accept_ra};
 use crate::network::side::Family;
 
-/// Addresses of this host.
+/// The host's IP addresses.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
-    /// Those of the tunnels.
+    /// Addresses of the tunnel devices.
     pub(super) of_lanes: BTreeSet<(Lane, Interface)>,
-    /// Indexes of devices from which the node can ask for tasks.
+    /// Indexes of the devices that have the link-local address for neighbour solicitations.
     pub(super) asking: BTreeSet<u32>,
-    /// Index of the device that holds each of the others.
+    /// The device index of every other address.
     pub(super) holders: BTreeMap<IpAddr, u32>,
     /// Every IPv4 address with the index of its device. Two devices can hold the same address.
     pub(super) ipv4: Vec<(u32, Ipv4Addr)>,
 }
 
-/// Returns the MTU of the device that holds the node's address, or 0 if it is unknown. Behind NAT there is no such
-/// device. The default route's device counts then, without jumbo frames, which NAT gateways rarely pass.
+/// Returns the MTU of the device that has the node's address, or 0 if it is unknown.
+///
+/// Behind NAT there is no such device. The MTU of the default route's device is used then, capped to exclude
+/// jumbo frames, which NAT gateways rarely pass.
 pub(super) fn underlay_mtu(links: &Links, holder: Option<u32>) -> u32 {
     let mtu = |index: u32| links.mtus.get(&index).copied();
     let of_default_route = || {
@@ -61,7 +64,7 @@ impl Linux {
     pub(super) async fn addresses(&self) -> Result<Addresses, KernelError> {
         let devices = self.known().clone();
         let mut found = Addresses::default();
-        // Of either family.
+        // Dumps both address families.
         let question = AddressMessage::default();
         for message in self.dump(Message::GetAddress(question), "addresses").await? {
             let Message::NewAddress(message) = message else {
@@ -84,7 +87,7 @@ impl Linux {
         Ok(found)
     }
 
-    /// Addresses of the device with that index.
+    /// Returns the IPv4 addresses of a device.
     pub(super) async fn addresses_of(&self, device: u32) -> Result<BTreeSet<Interface>, KernelError> {
         let mut question = AddressMessage::default();
         question.header.family = AddressFamily::Inet;
@@ -99,8 +102,11 @@ impl Linux {
             .collect())
     }
 
-    /// Devices whose way out is told by routers on their link, or may be, and that would take no more of them once the host
-    /// passes packets on. None where it does so already: whoever decided that has decided this.
+    /// Returns the devices that would stop accepting router advertisements once IPv6 forwarding is enabled.
+    /// Only the underlay device and devices with a route from an advertisement are considered.
+    ///
+    /// Returns an empty set if forwarding is already on, because the host's configuration then already
+    /// accounts for it.
     pub(super) async fn deaf(
         &self,
         underlay: Option<u32>,
@@ -171,7 +177,7 @@ impl Linux {
             let mut question = RuleMessage::default();
             question.header.family = family;
             let listed = match self.dump(Message::GetRule(question), "rules").await {
-                // There are none where there can be none.
+                // A kernel without policy routing has no rules.
                 Err(error) if is_lacking(&error) => Vec::new(),
                 listed => listed?,
             };

@@ -1,4 +1,4 @@
-//! Our steps as netlink messages, and back: values only, nothing is sent from here.
+//! Builds and parses rtnetlink messages for addresses, neighbours, routes and routing rules. No I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -17,16 +17,16 @@ use crate::network::model::{Interface, Lane, Mac, MarkMatch, Route, Rule, RuleSt
 use crate::network::ours::{self, ROUTE_PROTOCOL};
 use crate::network::side::Family;
 
-/// Indexes of the tunnels' devices, as far as they are there.
+/// Indexes of the tunnel devices that exist.
 pub(super) type Devices = BTreeMap<Lane, u32>;
 
-/// The tunnel whose device has that index.
+/// Returns the tunnel with this device index.
 pub(super) fn lane_of(devices: &Devices, index: u32) -> Option<Lane> {
     let mut devices = devices.iter();
     devices.find_map(|(lane, device)| (*device == index).then_some(*lane))
 }
 
-/// As netlink calls a family.
+/// Converts an IP family to its netlink value.
 pub(super) const fn family(of: Family) -> AddressFamily {
     match of {
         Family::V4 => AddressFamily::Inet,
@@ -38,12 +38,13 @@ fn read_family(of: AddressFamily) -> Option<Family> {
     Family::ALL.into_iter().find(|family| self::family(*family) == of)
 }
 
-/// An address of the device with that index.
+/// Builds an address message for a device.
 pub(super) fn address(device: u32, interface: Interface) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.family = family(Family::of(interface.address));
     if interface.address.is_ipv6() {
-        // The cluster gave it to nobody else; it is there at once.
+        // Cluster addresses are unique, so skip duplicate address detection and make the address usable
+        // immediately.
         message.header.flags = AddressHeaderFlags::Nodad;
     }
     message.header.prefix_len = interface.length;
@@ -56,7 +57,7 @@ pub(super) fn address(device: u32, interface: Interface) -> AddressMessage {
     message
 }
 
-/// The address from which the node asks for tasks on a bridge.
+/// Returns the link-local address from which the node sends neighbour solicitations on a bridge.
 pub(super) fn asking() -> Interface {
     Interface {
         address: ours::ASKING.into(),
@@ -64,14 +65,14 @@ pub(super) fn asking() -> Interface {
     }
 }
 
-/// Whether a message is about that address, which is in use already.
+/// Returns whether the message describes that link-local address and it is no longer tentative.
 pub(super) fn is_asking(message: &AddressMessage) -> bool {
     let tentative = message.header.flags.contains(AddressHeaderFlags::Tentative);
     let address = AddressAttribute::Address(ours::ASKING.into());
     !tentative && message.attributes.contains(&address)
 }
 
-/// The device and the address of a message; none when the kernel made it for itself (link-local).
+/// Parses the device index and the address. Returns `None` for IPv6 link-local addresses.
 pub(super) fn read_address(message: &AddressMessage) -> Option<(u32, Interface)> {
     let one = |local| {
         message.attributes.iter().find_map(|attribute| match attribute {
@@ -80,7 +81,7 @@ pub(super) fn read_address(message: &AddressMessage) -> Option<(u32, Interface)>
             _ => None,
         })
     };
-    // In IPv6 the one is told only where it differs from the other.
+    // For IPv6, the kernel sends `IFA_LOCAL` only if it differs from `IFA_ADDRESS`.
     let address = one(true).or_else(|| one(false))?;
     if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
         return None;
@@ -92,7 +93,7 @@ pub(super) fn read_address(message: &AddressMessage) -> Option<(u32, Interface)>
     Some((message.header.index, interface))
 }
 
-/// A permanent neighbour; without a link address to name one that is to go.
+/// Builds a message for a permanent neighbour. A deletion needs no MAC address.
 pub(super) fn neighbour(device: u32, address: IpAddr, link: Option<Mac>) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = family(Family::of(address));
@@ -112,14 +113,14 @@ fn neighbour_at(address: IpAddr) -> NeighbourAddress {
     }
 }
 
-/// An address that the node answers for on the bridge with that index.
+/// Builds a message for an NDP proxy entry on a bridge.
 pub(super) fn proxy(bridge: u32, address: Ipv6Addr) -> NeighbourMessage {
     let mut message = neighbour(bridge, address.into(), None);
     message.header.flags = NeighbourFlags::Proxy;
     message
 }
 
-/// All addresses that the node answers for, as a question.
+/// Builds the dump request for all NDP proxy entries.
 pub(super) fn proxies() -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Inet6;
@@ -127,7 +128,7 @@ pub(super) fn proxies() -> NeighbourMessage {
     message
 }
 
-/// Device and address of such an entry.
+/// Parses the device index and address of an NDP proxy entry.
 pub(super) fn read_proxy(message: &NeighbourMessage) -> Option<(u32, Ipv6Addr)> {
     let proxy = message.header.flags.contains(NeighbourFlags::Proxy);
     match neighbour_address(message)? {
@@ -136,7 +137,7 @@ pub(super) fn read_proxy(message: &NeighbourMessage) -> Option<(u32, Ipv6Addr)> 
     }
 }
 
-/// A forwarding entry of the tunnel.
+/// Builds a message for a VXLAN forwarding database (FDB) entry.
 pub(super) fn forwarding(device: u32, link: Mac, host: Ipv4Addr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
@@ -150,7 +151,7 @@ pub(super) fn forwarding(device: u32, link: Mac, host: Ipv4Addr) -> NeighbourMes
     message
 }
 
-/// Device, address and link address of a permanent neighbour or of any forwarding entry.
+/// Parses the device index, IP address and MAC address of a permanent neighbour or of any FDB entry.
 pub(super) fn read_neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr, Mac)> {
     let learnt = message.header.state != NeighbourState::Permanent;
     if message.header.family != AddressFamily::Bridge && learnt {
@@ -163,12 +164,12 @@ pub(super) fn read_neighbour(message: &NeighbourMessage) -> Option<(u32, IpAddr,
     Some((message.header.ifindex, neighbour_address(message)?, link?))
 }
 
-/// The address of a neighbour, or the host of a forwarding entry.
+/// Returns the address of a neighbour, or the remote host of an FDB entry.
 pub(super) fn neighbour_address(message: &NeighbourMessage) -> Option<IpAddr> {
     message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some((*address).into()),
         NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => Some((*address).into()),
-        // So the crate gives the destination of a forwarding entry.
+        // The netlink crate returns the destination of an FDB entry as raw bytes.
         NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
             let bytes: [u8; 4] = bytes.as_slice().try_into().ok()?;
             Some(Ipv4Addr::from(bytes).into())
@@ -177,13 +178,13 @@ pub(super) fn neighbour_address(message: &NeighbourMessage) -> Option<IpAddr> {
     })
 }
 
-/// A route through the device with that index.
+/// Builds a message for a route through a device.
 pub(super) fn route(device: u32, route: Route) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = family(Family::of(route.to.first));
     message.header.destination_prefix_length = route.to.length;
     message.header.protocol = RouteProtocol::from(ROUTE_PROTOCOL);
-    // Numbers above 255 are in the attribute only.
+    // Table ids above 255 fit only in the attribute.
     message.header.table = u8::try_from(route.table).unwrap_or_default();
     let inet = |address| match address {
         IpAddr::V4(address) => RouteAddress::Inet(address),
@@ -199,7 +200,7 @@ pub(super) fn route(device: u32, route: Route) -> RouteMessage {
             message.header.kind = RouteType::Unicast;
             message.header.scope = RouteScope::Universe;
             if route.lane == Lane::Sealed {
-                // Its addresses lie behind the WireGuard device.
+                // The gateway's subnet is on the WireGuard device, not on this one.
                 message.header.flags = RouteFlags::Onlink;
             }
             message.attributes.push(RouteAttribute::Gateway(inet(gateway)));
@@ -213,7 +214,7 @@ pub(super) fn route(device: u32, route: Route) -> RouteMessage {
     message
 }
 
-/// A route of ours through one of these devices; none when somebody else made it.
+/// Parses a managed route through one of these devices. Returns `None` for any other route.
 pub(super) fn read_route(devices: &Devices, message: &RouteMessage) -> Option<Route> {
     if u8::from(message.header.protocol) != ROUTE_PROTOCOL {
         return None;
@@ -239,7 +240,7 @@ pub(super) fn read_route(devices: &Devices, message: &RouteMessage) -> Option<Ro
         }
     }
     let way = match message.header.kind {
-        // The kernel forgets the source when its address goes, and keeps the route.
+        // When the source address is deleted, the kernel clears it from the route but keeps the route.
         RouteType::Local => Way::Here {
             source: source.unwrap_or(family.everywhere().first),
         },
@@ -249,7 +250,7 @@ pub(super) fn read_route(devices: &Devices, message: &RouteMessage) -> Option<Ro
     Some(Route { lane, table, to, way })
 }
 
-/// The device of a route that a router on its link has told.
+/// Returns the device index of a route that was learned from a router advertisement.
 pub(super) fn told_by_router(message: &RouteMessage) -> Option<u32> {
     let oif = |attribute: &RouteAttribute| match attribute {
         RouteAttribute::Oif(index) => Some(*index),
@@ -259,7 +260,7 @@ pub(super) fn told_by_router(message: &RouteMessage) -> Option<u32> {
     told.then(|| message.attributes.iter().find_map(oif)).flatten()
 }
 
-/// A rule of policy routing.
+/// Builds a message for a policy routing rule.
 pub(super) fn rule(rule: &Rule) -> RuleMessage {
     let mut message = RuleMessage::default();
     message.header.family = family(rule.family);
@@ -290,7 +291,7 @@ pub(super) fn rule(rule: &Rule) -> RuleMessage {
     message
 }
 
-/// A rule of ours; none when somebody else made it.
+/// Parses a managed routing rule. Returns `None` for any other rule.
 pub(super) fn read_rule(message: &RuleMessage) -> Option<Rule> {
     let (mut preference, mut from, mut protocol) = (0, None, 0);
     let (mut mark, mut mask, mut table, mut next) = (0, None, 0, 0);

@@ -1,4 +1,16 @@
-//! The node's kernel as far as its network goes, in our words. Who decides what it should hold lies outside.
+//! Interface to the kernel's networking state.
+//!
+//! The `Kernel` trait reads the state into the types of `model`, applies operations, and reports changes as
+//! events. It does not decide the desired state. `Linux` is the real implementation, and `FakeKernel` is an
+//! in-memory one for tests.
+//!
+//! | State | Mechanism on Linux |
+//! | --- | --- |
+//! | Devices, addresses, neighbours, routes, routing rules | rtnetlink |
+//! | nftables tables | The `nft` program; nfnetlink for change events |
+//! | Tracked connections | ctnetlink |
+//! | Sysctls | `/proc/sys` |
+//! | WireGuard | Generic netlink, or the control socket of the userspace process |
 
 mod conntrack;
 pub mod fake;
@@ -29,158 +41,162 @@ use super::model::{Found, Interface, Lane, Mac, Op, Route, Rule};
 use super::side::Block;
 use super::{beside, wireguard};
 
-/// Steps that the kernel is asked for before the first of them is answered.
+/// Maximum number of operations in flight at once.
 const AT_ONCE: usize = 64;
 
-/// Why the kernel could not be looked at or changed.
+/// Failure to read or change kernel state.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
-    /// Netlink cannot be opened.
+    /// A netlink socket cannot be opened.
     #[error("the kernel's netlink socket cannot be opened: the agent needs root and a Linux kernel")]
     Open(#[source] std::io::Error),
-    /// Netlink said no.
+    /// A netlink request failed.
     #[error("the kernel refused: {what}")]
     Refused {
-        /// The request in words.
+        /// Description of the request.
         what: String,
-        /// What it said.
+        /// The netlink error.
         #[source]
         source: rtnetlink::Error,
     },
-    /// The kernel was built without it, or its module is missing.
+    /// The kernel was built without this feature, or its module is missing.
     #[error("{0}")]
     Lacks(Feature),
-    /// A setting of the kernel can be neither read nor written.
+    /// A sysctl cannot be read or written.
     #[error("the setting {path} of the kernel")]
     Setting {
         /// Path below `/proc/sys`.
         path: String,
-        /// Why.
+        /// The I/O error.
         #[source]
         source: std::io::Error,
     },
-    /// It does not say which connections there are.
+    /// A conntrack request failed.
     #[error("connections that the kernel tracks cannot be looked at")]
     Connections(#[source] std::io::Error),
-    /// `nft` does not run.
+    /// `nft` cannot be run.
     #[error("nft does not run: nftables 1.0.6 or newer must be installed")]
     NftMissing(#[source] std::io::Error),
-    /// `nft` said no.
+    /// `nft` exited with an error.
     #[error("nft refused: {words}")]
     Nft {
-        /// Its own words.
+        /// Standard error output of `nft`.
         words: String,
     },
-    /// `nft` took longer than it may.
+    /// `nft` timed out.
     #[error("nft did not answer within {limit_ms} ms")]
     NftSlow {
-        /// How long it had.
+        /// The timeout that expired.
         limit_ms: u64,
     },
-    /// `nft` listed what we do not understand.
+    /// The output of `nft` cannot be parsed.
     #[error("nft listed what is no ruleset: {what}")]
     NftListing {
-        /// What is wrong with it.
+        /// Description of the parse error.
         what: String,
     },
-    /// Something that a step needs is not there.
+    /// An object that an operation depends on does not exist.
     #[error("{what} is not there")]
     Missing {
-        /// What.
+        /// Description of the object.
         what: String,
     },
 }
 
-/// Something of ours changed, or may have.
+/// Notification that managed kernel state has changed or may have changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Sight {
-    /// Devices: a glance tells.
+    /// A device changed. A partial read with `glance` is enough.
     Links,
-    /// Something is there.
+    /// An object was added.
     Came(Thing),
-    /// Something is there no more.
+    /// An object was removed.
     Went(Thing),
-    /// Somebody else changed our table of nftables.
+    /// Another program changed a managed nftables table.
     Ruleset,
-    /// Something was missed.
+    /// Events were lost.
     Missed,
 }
 
-/// Something of ours that is told when it comes and goes.
+/// A managed object for which the kernel reports additions and removals.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Thing {
-    /// A route.
+    /// A route through a tunnel.
     Route(Route),
-    /// A rule of policy routing.
+    /// A policy routing rule.
     Rule(Rule),
-    /// A permanent neighbour on a tunnel; its link address is not told when it goes.
+    /// A permanent neighbour on a tunnel. Removal events carry no MAC address.
     Neighbour(Lane, IpAddr, Option<Mac>),
-    /// A forwarding entry of a tunnel.
+    /// A forwarding database entry of a tunnel.
     Forwarding(Lane, Mac, Ipv4Addr),
     /// An address of a tunnel.
     Address(Lane, Interface),
 }
 
-/// Tasks that connections must not lead to any more, by address.
+/// Task addresses with conntrack entries that must be deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ended {
-    /// They take no new ones: UDP, which knows no connections, goes elsewhere from now on.
+    /// Tasks that accept no new connections. Only their UDP entries are deleted, so that those flows move to
+    /// other tasks.
     pub aside: BTreeSet<IpAddr>,
-    /// They are no more: nothing goes there.
+    /// Tasks that no longer exist. Entries of all protocols are deleted.
     pub gone: BTreeSet<IpAddr>,
 }
 
-/// Connections that lead to tasks.
+/// Filter for the connections that reach tasks through published ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Led {
-    /// The tasks, by address.
+    /// The tasks' addresses.
     pub to: BTreeSet<IpAddr>,
-    /// The cluster's networks: a connection from within to within is a matter of those two tasks.
+    /// The cluster's subnets. A connection with both its source and original destination in them is internal
+    /// and does not match.
     pub within: BTreeSet<Block>,
 }
 
-/// A kernel.
+/// Reads, changes and watches the networking state of a kernel.
 #[async_trait]
 pub trait Kernel: Send + Sync {
-    /// Everything of ours, and what the node brings; `host` is the address at which other nodes reach this one.
+    /// Reads all managed state and the relevant host state. `host` is the address at which other nodes reach
+    /// this one.
     ///
     /// # Errors
-    /// When some of it cannot be read.
+    /// Fails if any part cannot be read.
     async fn look(&self, host: Option<Ipv4Addr>) -> Result<Found, KernelError>;
 
-    /// Looks at devices and settings alone, which costs little, and corrects what was found before.
+    /// Updates only the devices and sysctls in `found`, which is much cheaper than a full read.
     ///
     /// # Errors
-    /// When some of it cannot be read.
+    /// Fails if any part cannot be read.
     async fn glance(&self, host: Option<Ipv4Addr>, found: &mut Found) -> Result<(), KernelError>;
 
-    /// What our networks need of it and it was built without. Asking changes nothing.
+    /// Returns the features that the kernel lacks. The check has no side effects.
     async fn lacking(&self) -> BTreeSet<Feature>;
 
-    /// Sees to it that the host's firewalls let this through; with none, that nothing of ours is in them.
+    /// Makes the host's firewalls accept this traffic. `None` removes all of Shoal's rules from them.
     async fn beside(&self, openings: Option<&beside::Openings>) -> beside::State;
 
-    /// Names rules of others that drop what this host and these send each other, where none of ours could come first.
+    /// Describes foreign firewall rules that drop traffic between this host and `hosts`, and that Shoal's
+    /// rules cannot precede.
     async fn in_the_way(&self, openings: &beside::Openings, hosts: &BTreeSet<Ipv4Addr>) -> Vec<String>;
 
-    /// Sees to it that this node's end of WireGuard is so; with none, that there is none. `before` is the wish that was
-    /// carried out last.
+    /// Configures the WireGuard device, or removes it if the configuration is `None`. `before` is the last
+    /// configuration that was applied.
     async fn seal(
         &self,
         wish: Option<&wireguard::Wish>,
         before: Option<&wireguard::Wish>,
     ) -> wireguard::State;
 
-    /// Carries out one step.
+    /// Applies one operation.
     ///
     /// # Errors
-    /// When the kernel refuses; nothing was changed then.
+    /// Fails if the kernel rejects the operation, in which case the state is unchanged.
     async fn apply(&self, op: &Op) -> Result<(), KernelError>;
 
-    /// Ends connections that it tracks; answers how many.
+    /// Deletes the matching conntrack entries and returns their number.
     ///
     /// # Errors
-    /// When it does not say which there are.
+    /// Fails if the connections cannot be listed.
     async fn end_connections(&self, ended: &Ended) -> Result<usize, KernelError>;
 
     /// Converts the marks that release 0.1.0 left on connections to these subnets. Returns how many there were.
@@ -189,20 +205,20 @@ pub trait Kernel: Send + Sync {
     /// When the connections cannot be listed.
     async fn upgrade_marks(&self, subnets: &BTreeSet<Block>) -> Result<usize, KernelError>;
 
-    /// Counts TCP connections that lead to tasks through published ports.
+    /// Counts the TCP connections that reach tasks through published ports.
     ///
     /// # Errors
-    /// When it does not say which there are.
+    /// Fails if the connections cannot be listed.
     async fn count_connections(&self, led: &Led) -> Result<usize, KernelError>;
 
-    /// Tells what happens from now on, until the receiver is dropped.
+    /// Subscribes to kernel events until the receiver is dropped.
     ///
     /// # Errors
-    /// When it tells nobody.
+    /// Fails if the subscription cannot be opened.
     fn watch(&self) -> Result<mpsc::UnboundedReceiver<Sight>, KernelError>;
 }
 
-/// Carries out all steps, also after one that fails, and answers those that did.
+/// Applies all operations, continuing after failures, and returns those that failed.
 pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [Op]) -> Vec<(&'a Op, KernelError)> {
     let mut failed = Vec::new();
     for steps in ops.chunk_by(are_apart).flat_map(|alike| alike.chunks(AT_ONCE)) {
@@ -217,7 +233,8 @@ pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [Op]) -> Vec<(&'a Op, K
     failed
 }
 
-/// Whether two neighbouring steps need no order between them: there may be thousands of these.
+/// Returns whether two consecutive operations may run concurrently. There can be thousands of routes and
+/// proxy entries.
 fn are_apart(one: &Op, next: &Op) -> bool {
     matches!(
         (one, next),

@@ -1,4 +1,5 @@
-//! Our table through the program `nft`: one process a transaction, read back as JSON. Nothing here decides.
+//! Runs the `nft` program to change and read the managed tables. Each transaction is one process, and tables
+//! are read back as JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Output, Stdio};
@@ -16,10 +17,10 @@ use crate::network::ours::{BRIEF, TABLE};
 use crate::network::side::Family;
 use crate::network::table::{Change, FoundRuleset, kind_text, script};
 
-/// Longest wait for one run of `nft`, in milliseconds.
+/// Timeout for one run of `nft`.
 const LIMIT_MS: u64 = 30_000;
 
-/// Carries out the changes, all or none.
+/// Applies the changes in one atomic transaction.
 pub(super) async fn apply(family: Family, changes: &[Change], runs: &OwnRuns) -> Result<(), KernelError> {
     let out = run(&["-f", "-"], &script(family, changes), runs).await?;
     if out.status.success() {
@@ -28,7 +29,7 @@ pub(super) async fn apply(family: Family, changes: &[Change], runs: &OwnRuns) ->
     Err(refused(&out))
 }
 
-/// Whether the kernel lets rules say how long a connection that is over is remembered. Nothing is changed.
+/// Probes whether the kernel supports conntrack timeout policies, using a dry run.
 pub(super) async fn memory(runs: &OwnRuns) -> Result<Memory, KernelError> {
     let probe = [Change::AddTable, Change::AddMemory(BRIEF.to_owned())];
     let probe = script(Family::V4, &probe);
@@ -45,7 +46,7 @@ pub(super) async fn memory(runs: &OwnRuns) -> Result<Memory, KernelError> {
     Ok(Memory::Fixed)
 }
 
-/// What is tried, each as the whole of a file, to find out whether the kernel can.
+/// For each feature, a script that passes `nft --check` only if the kernel has that feature.
 const TRIED: [(Feature, &str); 6] = [
     (Feature::Nftables, "add table ip shoal-check"),
     (
@@ -77,7 +78,7 @@ const TRIED: [(Feature, &str); 6] = [
     ),
 ];
 
-/// What of nftables the kernel was built without. Nothing is changed.
+/// Returns the nftables features that the kernel lacks, using dry runs.
 pub(super) async fn lacking(runs: &OwnRuns) -> BTreeSet<Feature> {
     let mut lacking = BTreeSet::new();
     for (feature, lines) in TRIED {
@@ -87,14 +88,14 @@ pub(super) async fn lacking(runs: &OwnRuns) -> BTreeSet<Feature> {
         }
         lacking.insert(feature);
         if feature == Feature::Nftables {
-            // The rest is a part of it.
+            // All other features depend on nftables.
             break;
         }
     }
     lacking
 }
 
-/// Our tables, those that are there.
+/// Reads the managed tables that exist.
 pub(super) async fn look(runs: &OwnRuns) -> Result<BTreeMap<Family, FoundRuleset>, KernelError> {
     // Not JSON: nft 1.0.6 prints freed memory for the flags of another program's table.
     let out = run(&["list", "tables"], "", runs).await?;
@@ -130,7 +131,7 @@ async fn run(args: &[&str], input: &str, runs: &OwnRuns) -> Result<Output, Kerne
     child.id().into_iter().for_each(|process| runs.add(process));
     let mut stdin = child.stdin.take().expect("it is piped");
     let talk = async {
-        // A program that ends early says why on its other end.
+        // If `nft` exits early, its error output is more useful than the failed write.
         let written = stdin.write_all(input.as_bytes()).await;
         drop(stdin);
         let out = child.wait_with_output().await?;
@@ -165,7 +166,7 @@ fn objects(text: &[u8]) -> Result<Vec<Value>, KernelError> {
     }
 }
 
-/// A table from what `nft -j list table` says.
+/// Parses the output of `nft -j list table`.
 pub(super) fn read(objects: &[Value]) -> Result<FoundRuleset, KernelError> {
     let mut table = FoundRuleset::default();
     for object in objects {
@@ -238,7 +239,7 @@ fn element(element: &Value) -> Result<(String, Option<String>), KernelError> {
     }
 }
 
-/// A key or value in the words in which we write it.
+/// Formats a JSON key or value in the syntax that the agent writes.
 fn part(value: &Value) -> Result<String, KernelError> {
     let unknown = || listing(format!("{value} is no element of ours"));
     match value {
@@ -259,7 +260,7 @@ fn part(value: &Value) -> Result<String, KernelError> {
         "prefix" => Ok(format!("{}/{}", part(&body["addr"])?, body["len"])),
         "elem" => part(&body["val"]),
         "goto" => Ok(format!("goto {}", part(&body["target"])?)),
-        // Somebody else's doing: it differs from ours in any case.
+        // The agent never writes other expressions, so any text works: it will differ from the desired state.
         _ => Ok(value.to_string()),
     }
 }

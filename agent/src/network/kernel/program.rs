@@ -1,5 +1,7 @@
-//! The life of the program that seals where the kernel cannot: it outlives us, is found again by its socket, and whoever
-//! listens there ends before another one begins.
+//! Starts and stops the userspace WireGuard process.
+//!
+//! The process outlives the agent, which finds it again through its control socket. A running process must be
+//! stopped before another one starts.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,23 +16,24 @@ use tokio::time::{sleep, timeout};
 use crate::network::ours::WIREGUARD_DEVICE;
 use crate::network::wireguard::{self, UapiError, ask};
 
-/// Longest wait until it listens, or until it is gone.
+/// Timeout for the process to start listening or to exit.
 const LIMIT: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(20);
-/// What it needs of the host.
+/// The TUN device that userspace WireGuard requires.
 pub(super) const TUN: &str = "/dev/net/tun";
 
-/// Where the program is, and where it listens.
+/// Paths of the userspace WireGuard process.
 #[derive(Debug, Clone)]
 pub struct Program {
-    /// Its file.
+    /// The executable.
     pub file: PathBuf,
-    /// Its socket.
+    /// The control socket.
     pub socket: PathBuf,
 }
 
 impl Default for Program {
-    /// Our own file, also where an upgrade has put another in its place.
+    /// Uses the agent's own executable. `/proc/self/exe` still refers to it after an upgrade has replaced the
+    /// file.
     fn default() -> Self {
         Self {
             file: PathBuf::from("/proc/self/exe"),
@@ -39,22 +42,21 @@ impl Default for Program {
     }
 }
 
-/// Why there is none.
+/// Failure to start, configure or stop the process.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProgramError {
-    /// It cannot be started.
     #[error("the program that seals cannot be started")]
     Start(#[source] io::Error),
-    /// It does not do as it is told.
+    /// A request on the control socket failed.
     #[error(transparent)]
     Talk(#[from] UapiError),
-    /// It would keep the port, or the device.
+    /// The process did not exit, so it still holds the port or the device.
     #[error("the program that seals is hung and cannot be ended")]
     Hung,
 }
 
 impl Program {
-    /// Starts it and waits until it listens. No other may run.
+    /// Starts the process and waits until it responds. No other instance may be running.
     pub(super) async fn start(&self) -> Result<(), ProgramError> {
         let mut command = Command::new(&self.file);
         command
@@ -63,7 +65,7 @@ impl Program {
             .arg(&self.socket);
         command.stdin(Stdio::null()).stdout(Stdio::null());
         command.process_group(0).kill_on_drop(false);
-        // It is not us whom the supervisor waits for.
+        // The child must not send systemd notifications in the agent's name.
         command.env_remove("NOTIFY_SOCKET").env_remove("WATCHDOG_USEC");
         let mut child = command.spawn().map_err(ProgramError::Start)?;
         let listens = async {
@@ -79,7 +81,7 @@ impl Program {
         timeout(LIMIT, listens).await.map_err(|_| UapiError::Slow)?
     }
 
-    /// Ends whoever listens, also when it is hung, and waits until it is gone.
+    /// Kills the process that listens on the control socket, even if it hangs, and waits until it is gone.
     pub(super) async fn end(&self) -> Result<(), ProgramError> {
         let gone = async {
             while let Some(pid) = listener(&self.socket).await {
@@ -91,7 +93,7 @@ impl Program {
     }
 }
 
-/// The process that listens at a socket; its folder lets nobody but root be that.
+/// Returns the pid of the process that listens on a socket. Only root can create a socket in that directory.
 async fn listener(socket: &Path) -> Option<Pid> {
     let stream = UnixStream::connect(socket).await.ok()?;
     let pid = Pid::from_raw(stream.peer_cred().ok()?.pid()?)?;

@@ -1,12 +1,12 @@
-//! Netlink messages of netfilter as bytes: cut apart, no more.
+//! Minimal framing of nfnetlink messages and attributes.
 
-/// Lengths of the headers of netlink and of nfnetlink.
+/// Combined length of the netlink and nfnetlink headers.
 pub(super) const HEADERS: usize = NETLINK_HEADER + 4;
 const NETLINK_HEADER: usize = 16;
-/// Upper bits of an attribute's kind say how it is written.
+/// Mask for an attribute's type. The upper two bits are encoding flags.
 const KIND: u16 = 0x3fff;
 
-/// Where the next message or attribute begins.
+/// Rounds a length up to netlink's four-byte alignment.
 fn aligned(length: usize) -> usize {
     length.div_ceil(4) * 4
 }
@@ -15,7 +15,7 @@ fn aligned(length: usize) -> usize {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RawMessage<'a> {
     pub(super) kind: u16,
-    /// In a notification, the port id of the socket whose request caused it.
+    /// In a notification, the port id of the socket that sent the triggering request.
     pub(super) port: u32,
     /// Starts with the nfnetlink header, if the message has one.
     pub(super) body: &'a [u8],
@@ -36,7 +36,7 @@ pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = RawMessage<'_>>
     })
 }
 
-/// The value of the first attribute of a kind.
+/// Returns the value of the first attribute of the given type.
 pub(super) fn attribute(mut bytes: &[u8], wanted: u16) -> Option<&[u8]> {
     loop {
         let head: [u8; 4] = bytes.get(..4)?.try_into().ok()?;

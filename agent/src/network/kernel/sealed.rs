@@ -1,5 +1,5 @@
-//! The WireGuard device: made by the kernel where it can, by a program of ours otherwise, then told its key and its peers.
-//! Everything is looked at first, so that nothing is said twice.
+//! Creates and configures the WireGuard device, using kernel WireGuard if available and the userspace process
+//! otherwise. The current state is read first, so that only differences are applied.
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -22,37 +22,36 @@ use crate::network::holder;
 use crate::network::ours::WIREGUARD_DEVICE;
 use crate::network::wireguard::{Change, Means, Seen, State, Wish, ask, change};
 
-/// What is wrong without.
+/// Impact of running without WireGuard, for error messages.
 const NEED: &str = "what encrypted networks send stays on this node";
 
-/// Why nothing can be sealed.
+/// Failure to set up WireGuard.
 #[derive(Debug, thiserror::Error)]
 enum SealError {
-    /// A device of our name cannot be made or set.
+    /// The device cannot be created or configured.
     #[error(transparent)]
     Kernel(#[from] KernelError),
-    /// The kernel's WireGuard does not do as it is told.
+    /// A request to kernel WireGuard failed.
     #[error("the kernel's wireguard")]
     Generic(#[source] io::Error),
-    /// There is no program, or it does not.
+    /// The userspace process cannot be started, configured or stopped.
     #[error(transparent)]
     Program(#[from] ProgramError),
-    /// Its port is another's.
+    /// Another process holds the UDP port.
     #[error(
         "UDP port {port}, on which sealed packets come, is taken by {holder}: stop it, or let it use another port"
     )]
     Port {
-        /// Which.
         port: u16,
-        /// By whom.
+        /// Description of that process.
         holder: String,
     },
-    /// There is nothing to seal with.
+    /// Neither kernel nor userspace WireGuard is available.
     #[error("this kernel has neither wireguard nor {TUN} (tun): {NEED}")]
     Nothing,
 }
 
-/// The device as it is.
+/// Observed state of the WireGuard device.
 struct There {
     index: u32,
     means: Means,
@@ -61,7 +60,8 @@ struct There {
 }
 
 impl Linux {
-    /// Makes it so. Where that fails nothing goes out.
+    /// Configures the device, or removes it if the configuration is `None`. If that fails, encrypted networks
+    /// send no traffic.
     pub(super) async fn sealed(&self, wish: Option<&Wish>, before: Option<&Wish>) -> State {
         let mut drift = None;
         let done = match wish {
@@ -80,7 +80,7 @@ impl Linux {
     }
 
     async fn unseal(&self) -> Result<(), SealError> {
-        // A program's device goes with it.
+        // The userspace device disappears with its process.
         self.program.end().await?;
         let Some(there) = self.wireguard().await? else {
             return Ok(());
@@ -103,7 +103,7 @@ impl Linux {
         if there.as_ref().is_some_and(|there| there.means == Means::Program)
             && ask(&self.program.socket, None).await.is_err()
         {
-            // Whoever held it is hung or gone.
+            // The process behind the device is hung or gone.
             drift.get_or_insert("userspace WireGuard process of");
             self.unseal().await?;
             there = None;
@@ -119,7 +119,8 @@ impl Linux {
             drift.get_or_insert("keys and peers of");
             let done = self.settings(means, Some(change)).await;
             if done.is_err() && means == Means::Program {
-                // It would say from now on that it is as it was told to be.
+                // After a failed change, the process would still report the requested configuration as
+                // applied.
                 self.unseal().await?;
             }
             done?;
@@ -128,8 +129,10 @@ impl Linux {
         Ok(means)
     }
 
-    /// With another program, where this one would have to take another key or port: it opens its socket anew for that,
-    /// finds the port held by what it has not let go of yet, and goes on without, or ends (gotatun 0.10).
+    /// Reads the configuration, after restarting the userspace process if its key or port has to change.
+    ///
+    /// gotatun 0.10 cannot change either in place. It binds a new socket while the old one still holds the
+    /// port, and then exits or continues without a socket.
     async fn renewed(&self, there: There, wish: &Wish) -> Result<(There, Seen), SealError> {
         let seen = self.settings(there.means, None).await?;
         let other = seen.key.is_some_and(|key| key != wish.key.public()) || seen.port != wish.port;
@@ -142,7 +145,7 @@ impl Linux {
         Ok((there, seen))
     }
 
-    /// Says the change, if there is one, and how all is set then.
+    /// Applies the change, if there is one, and returns the resulting configuration.
     async fn settings(&self, means: Means, said: Option<Change>) -> Result<Seen, SealError> {
         if means == Means::Program {
             let asked = ask(&self.program.socket, said.as_ref()).await;
@@ -158,9 +161,9 @@ impl Linux {
     }
 
     async fn make(&self, port: u16) -> Result<There, SealError> {
-        // A program whose device was removed goes on for a moment, and holds the port meanwhile.
+        // After its device is deleted, the process keeps running for a moment and still holds the port.
         self.program.end().await?;
-        // The program would go on without it.
+        // Check the port first, because the userspace process would keep running without it.
         if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)).is_err() {
             let holder = holder(Protocol::Udp, port);
             return Err(SealError::Port { port, holder });
@@ -185,7 +188,7 @@ impl Linux {
         Ok(there.ok_or_else(|| KernelError::Missing { what: what() })?)
     }
 
-    /// Address, largest packet, up.
+    /// Sets the device's MTU and address, and brings it up.
     async fn raise(&self, there: &There, wish: &Wish, drift: &mut Option<&str>) -> Result<(), SealError> {
         let mtu = wireguard_mtu(self.underlay_mtu(wish.host).await?);
         if there.mtu != mtu {
@@ -239,7 +242,7 @@ impl Linux {
     }
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its causes on one line.
 fn words(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

@@ -1,4 +1,4 @@
-//! Settings of the kernel below `/proc/sys`: read and written as files. Which ones matter is said elsewhere.
+//! Reads and writes sysctls through `/proc/sys`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,14 +7,14 @@ use std::path::PathBuf;
 use super::KernelError;
 use crate::network::model::Bridging;
 
-/// Read, and never written: it is the whole host's.
+/// This sysctl affects the whole host, so the agent reads it but never writes it.
 const BRIDGING: &str = "net/bridge/bridge-nf-call-iptables";
 
 fn file(path: &str) -> PathBuf {
     PathBuf::from("/proc/sys").join(path)
 }
 
-/// The values of those settings that exist.
+/// Reads the given sysctls, skipping those that do not exist.
 pub(super) fn read<'a>(
     paths: impl Iterator<Item = &'a String>,
 ) -> Result<BTreeMap<String, String>, KernelError> {
@@ -22,7 +22,7 @@ pub(super) fn read<'a>(
     for path in paths {
         match std::fs::read_to_string(file(path)) {
             Ok(value) => found.insert(path.clone(), value.trim().to_owned()),
-            // The device went, or the kernel does not know it.
+            // The device was deleted, or the kernel does not have this sysctl.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(source) => return Err(failed(path, source)),
         };
@@ -30,13 +30,13 @@ pub(super) fn read<'a>(
     Ok(found)
 }
 
-/// The value of one that exists and can be read.
+/// Reads one sysctl. Returns `None` if it is missing or unreadable.
 pub(super) fn value(path: &str) -> Option<String> {
     let text = std::fs::read_to_string(file(path)).ok()?;
     Some(text.trim().to_owned())
 }
 
-/// What bridges do with IP packets between their ports.
+/// Returns whether bridged IP packets pass through netfilter's IP hooks.
 pub(super) fn bridging() -> Result<Bridging, KernelError> {
     match std::fs::read_to_string(file(BRIDGING)) {
         Ok(value) if value.trim() == "0" => Ok(Bridging::Plain),
@@ -47,7 +47,6 @@ pub(super) fn bridging() -> Result<Bridging, KernelError> {
     }
 }
 
-/// Writes one.
 pub(super) fn write(path: &str, value: &str) -> Result<(), KernelError> {
     std::fs::write(file(path), value).map_err(|source| failed(path, source))
 }

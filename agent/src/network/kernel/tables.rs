@@ -1,4 +1,5 @@
-//! Whether somebody else changed our table of nftables, as the kernel tells it. What changed is not read here.
+//! Watches nfnetlink for changes that other programs make to the managed nftables tables. It reports only
+//! that a change happened.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,22 +13,22 @@ use super::raw::{RawMessage, attribute, messages};
 use super::{KernelError, Sight};
 use crate::network::ours::TABLE;
 
-/// The group of nfnetlink to which changes of nftables are told (`NFNLGRP_NFTABLES`).
+/// `NFNLGRP_NFTABLES`, the multicast group for nftables changes.
 const GROUP: u32 = 7;
-/// Subsystem of nftables in the upper byte of a message's type.
+/// `NFNL_SUBSYS_NFTABLES`, the upper byte of the message type.
 const SUBSYSTEM: u16 = 10;
-/// Ends a transaction and says who made it (`NFT_MSG_NEWGEN`).
+/// `NFT_MSG_NEWGEN`, which ends a transaction and identifies its sender.
 const NEW_GENERATION: u16 = 15;
-/// The attribute that names the table, in all kinds of messages that are about one.
+/// The attribute with the table name. It has the same number in every message type that refers to a table.
 const OF_TABLE: u16 = 1;
 /// `NFPROTO_IPV4` and `NFPROTO_IPV6`.
 const FAMILIES: [u8; 2] = [2, 10];
-/// Our own runs of `nft` that are remembered.
+/// Number of recent `nft` pids to remember.
 const OWN_MAX: usize = 64;
-/// Largest message that is taken in.
+/// Size of the receive buffer.
 const BUFFER_BYTES: usize = 1 << 16;
 
-/// Processes of `nft` that we started. Cheap to clone.
+/// Pids of the `nft` processes that the agent started recently. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct OwnRuns(Arc<Mutex<VecDeque<u32>>>);
 
@@ -46,7 +47,7 @@ impl OwnRuns {
     }
 }
 
-/// Watches until the receiver is gone.
+/// Spawns a task that sends events until the receiver is dropped.
 pub(super) fn start(own: OwnRuns, sights: UnboundedSender<Sight>) -> Result<JoinHandle<()>, KernelError> {
     let mut socket = TokioSocket::new(NETLINK_NETFILTER).map_err(KernelError::Open)?;
     let opened = socket.socket_mut().bind(&SocketAddr::new(0, 0));
@@ -59,7 +60,7 @@ pub(super) fn start(own: OwnRuns, sights: UnboundedSender<Sight>) -> Result<Join
             buffer.clear();
             let sight = match socket.recv(&mut buffer).await {
                 Ok(_) => stranger(&buffer, &own, &mut touched).then_some(Sight::Ruleset),
-                // More was told than could be kept.
+                // The socket buffer overflowed, so a change may have been missed.
                 Err(_) => Some(Sight::Ruleset),
             };
             if sight.is_some_and(|sight| sights.send(sight).is_err()) || sights.is_closed() {
@@ -69,7 +70,8 @@ pub(super) fn start(own: OwnRuns, sights: UnboundedSender<Sight>) -> Result<Join
     }))
 }
 
-/// Whether a transaction that touched our table, and that somebody else made, ends in these messages.
+/// Returns whether these messages complete another program's transaction on a managed table. `touched`
+/// carries the state of an unfinished transaction between calls.
 fn stranger(bytes: &[u8], own: &OwnRuns, touched: &mut bool) -> bool {
     let mut by_stranger = false;
     for RawMessage { kind, port, body } in messages(bytes) {

@@ -1,5 +1,7 @@
-//! What happens to devices, routes and rules of this host, as the kernel tells it; and the one thing that cannot wait
-//! for anybody: a new port of our bridges is set before its task sends a packet.
+//! Turns rtnetlink notifications about devices, addresses, neighbours, routes and rules into kernel events.
+//!
+//! The watcher also sets the mode of each new port on a managed bridge. That must happen before the task
+//! sends its first packet, so it cannot wait for the reconciler.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,7 +29,7 @@ const GROUPS: [MulticastGroup; 8] = [
     MulticastGroup::Ipv6Rule,
 ];
 
-/// Watches until the receiver is gone.
+/// Spawns a task that sends events until the receiver is dropped.
 pub(super) fn start(sights: UnboundedSender<Sight>) -> Result<JoinHandle<()>, KernelError> {
     let (connection, handle, mut told) =
         rtnetlink::new_multicast_connection(&GROUPS).map_err(KernelError::Open)?;
@@ -52,14 +54,13 @@ pub(super) fn start(sights: UnboundedSender<Sight>) -> Result<JoinHandle<()>, Ke
 
 struct Watch {
     handle: Handle,
-    /// Indexes of our bridges.
+    /// Indexes of the managed bridges.
     bridges: BTreeSet<u32>,
-    /// Indexes of the tunnels.
     devices: Devices,
 }
 
 impl Watch {
-    /// Sets the ports that are there, and learns which bridges are ours.
+    /// Finds the managed devices and sets the mode of the existing bridge ports.
     async fn begin(&mut self) {
         let all = self
             .ask(Message::GetLink(LinkMessage::default()), NLM_F_DUMP)
@@ -75,7 +76,7 @@ impl Watch {
     async fn take(&mut self, message: NetlinkMessage<Message>) -> Vec<Sight> {
         match message.payload {
             NetlinkPayload::InnerMessage(Message::NewLink(link)) => {
-                // A bridge's words for it: how a port is set is told in them alone, and not how in full.
+                // Port mode changes appear only in `AF_BRIDGE` messages, which lack the full settings.
                 if link.header.interface_family == AddressFamily::Bridge {
                     let ours = self.is_port_of_ours(&link);
                     return ours.then_some(Sight::Links).into_iter().collect();
@@ -93,13 +94,13 @@ impl Watch {
                 vec![Sight::Links]
             }
             NetlinkPayload::InnerMessage(other) => self.thing(&other).into_iter().collect(),
-            // More was told than could be kept.
+            // The socket buffer overflowed.
             NetlinkPayload::Overrun(_) => vec![Sight::Missed],
             _ => Vec::new(),
         }
     }
 
-    /// What of ours came or went.
+    /// Converts a notification about a managed object into an event.
     fn thing(&self, message: &Message) -> Option<Sight> {
         Some(match message {
             Message::NewRoute(route) => {
@@ -126,7 +127,7 @@ impl Watch {
                     (Some((_, address, link)), false) if came => {
                         Sight::Came(Thing::Neighbour(lane, address, Some(link)))
                     }
-                    // One that is permanent no more is told as changed.
+                    // A neighbour that stops being permanent is reported as an update, but counts as removed.
                     (_, false) => Sight::Went(Thing::Neighbour(
                         lane,
                         messages::neighbour_address(neighbour)?,
@@ -167,7 +168,7 @@ impl Watch {
         links::controller(link).is_some_and(|index| self.bridges.contains(&index))
     }
 
-    /// A port of our bridges that is set otherwise than it should be.
+    /// Corrects the mode of a link if it is a port of a managed bridge.
     async fn set_port(&self, link: &LinkMessage) {
         let bridging = if self.is_port_of_ours(link) {
             sysctl::bridging().ok()
@@ -183,7 +184,7 @@ impl Watch {
     }
 
     async fn set(&self, index: u32, how: Port) {
-        // A port that is gone again has nothing to be set; the keeper looks after all others.
+        // Errors are ignored. The port may be gone already, and the reconciler handles any other failure.
         self.ask(Message::NewLink(links::set_port(index, how)), NLM_F_ACK)
             .await;
     }

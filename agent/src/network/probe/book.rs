@@ -1,21 +1,21 @@
-//! Which probes were asked and answered, of the last so many of each peer and way. Pure: times are given.
+//! Sliding window of probe results for each peer and path. The caller supplies the time.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use shoal_proto::id::NodeId;
 use shoal_proto::reach::{Answers, Reach, Way};
 
-/// Probes of one way that are remembered.
+/// Number of probes kept per peer and path.
 const WINDOW: usize = 20;
-/// A question without an answer counts as lost after so long, milliseconds.
+/// A probe without a reply counts as lost after this time.
 pub(super) const PATIENCE_MS: u64 = 1_000;
 
-/// What is known about all peers.
+/// Recent probes to all peers.
 #[derive(Debug, Default)]
 pub(super) struct Book {
     last_number: u64,
     asked: BTreeMap<(NodeId, Way), VecDeque<Asked>>,
-    /// Which way a question of that number went, while its answer may come.
+    /// Peer and path of each unanswered probe in the window, by sequence number.
     open: BTreeMap<u64, (NodeId, Way)>,
 }
 
@@ -27,7 +27,7 @@ struct Asked {
 }
 
 impl Book {
-    /// A question goes out; its number.
+    /// Records a sent probe and returns its sequence number.
     pub(super) fn ask(&mut self, peer: NodeId, way: Way, at_us: u64) -> u64 {
         self.last_number += 1;
         let number = self.last_number;
@@ -46,7 +46,7 @@ impl Book {
         number
     }
 
-    /// An answer came. One that nobody waits for any more is nothing.
+    /// Records a reply. Late, duplicate and unknown replies do not count.
     pub(super) fn answered(&mut self, number: u64, at_us: u64) {
         let Some(list) = self.open.remove(&number).and_then(|of| self.asked.get_mut(&of)) else {
             return;
@@ -57,13 +57,14 @@ impl Book {
         }
     }
 
-    /// Forgets the peers that are none any more, and ways that are none.
+    /// Retains only the peers and paths that satisfy the predicate.
     pub(super) fn keep(&mut self, asks: impl Fn(&NodeId, Way) -> bool) {
         self.asked.retain(|(peer, way), _| asks(peer, *way));
         self.open.retain(|_, (peer, way)| asks(peer, *way));
     }
 
-    /// How each peer is reached, in the order of their ids; questions that may still be answered do not count.
+    /// Returns the statistics of each peer, ordered by node id. Probes that are still pending are not
+    /// counted.
     #[must_use]
     pub(super) fn reaches(&self, now_us: u64) -> Vec<Reach> {
         let mut reaches: BTreeMap<NodeId, Reach> = BTreeMap::new();

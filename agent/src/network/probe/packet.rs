@@ -1,25 +1,23 @@
-//! What two agents say to each other to see whether packets pass: a question, and the same bytes back. A value only.
+//! Wire format of the probes between agents. A reply has the same sequence number and length as its request.
 
-/// Begins every packet; another text means another format.
+/// Prefix of every packet. It also identifies the format version.
 const MAGIC: [u8; 8] = *b"shoal-p1";
-/// Kind, number.
+/// Length of the magic, the type byte and the sequence number.
 const HEADER_LEN: usize = MAGIC.len() + 1 + 8;
-/// Bytes of a small probe.
+/// Payload length of a small probe.
 pub(super) const SMALL_LEN: usize = 64;
-/// Bytes of IPv4 and UDP headers around a probe.
+/// Combined length of the IPv4 and UDP headers.
 pub(super) const AROUND_LEN: usize = 28;
 
-/// A packet.
+/// A probe packet with its sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Packet {
-    /// Wants an answer.
     Question(u64),
-    /// The answer to the question of that number.
     Answer(u64),
 }
 
 impl Packet {
-    /// Its bytes, `len` of them; never fewer than its header has.
+    /// Encodes the packet and pads it to `len` bytes. The header is never truncated.
     #[must_use]
     pub(super) fn bytes(self, len: usize) -> Vec<u8> {
         let (kind, number) = match self {
@@ -34,7 +32,7 @@ impl Packet {
         bytes
     }
 
-    /// What these bytes say; none when they are nothing of ours.
+    /// Parses a packet. Returns `None` if the bytes are not a probe.
     #[must_use]
     pub(super) fn read(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.strip_prefix(&MAGIC)?.split_first()?;

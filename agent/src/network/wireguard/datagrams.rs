@@ -1,5 +1,7 @@
-//! How sealed packets leave: those of one length that go to one node pass through the kernel as one, which cuts them apart
-//! as late as it can. What cannot go so goes as gotatun sends it.
+//! UDP transport for userspace WireGuard with generic segmentation offload (GSO).
+//!
+//! Consecutive packets of equal length to the same peer pass through the kernel as one buffer, which is split
+//! as late as possible. All other packets use gotatun's normal send path.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -15,20 +17,20 @@ use nix::sys::socket::{ControlMessage, MsgFlags, SockaddrStorage, sendmsg};
 use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
 use tokio::io::Interest;
 
-/// Datagrams that kernels cut from one (64 before 6.9).
+/// Maximum number of segments in one GSO send. This is the kernel's limit before Linux 6.9.
 const PARTS_MAX: usize = 64;
-/// Bytes of one packet of IPv4 without its head and UDP's.
+/// Maximum UDP payload of an IPv4 packet.
 const BYTES_MAX: usize = 65_535 - 20 - 8;
 
-/// Opens the sockets.
+/// Factory for the WireGuard UDP sockets.
 #[derive(Debug)]
 pub(super) struct Datagrams {
-    /// Bytes for bursts, each way.
+    /// Size of the send and receive buffers, in bytes.
     buffers: usize,
 }
 
 impl Datagrams {
-    /// With so many bytes for bursts, each way, whatever the host's limit for programs is.
+    /// Creates a factory that forces this buffer size, regardless of the host's `rmem_max` and `wmem_max`.
     #[must_use]
     pub(super) const fn with_buffers(bytes: usize) -> Self {
         Self { buffers: bytes }
@@ -51,11 +53,11 @@ impl UdpTransportFactory for Datagrams {
     }
 }
 
-/// Sends.
+/// The sending half of a socket, which batches packets with GSO.
 #[derive(Clone)]
 pub(super) struct Sender {
     socket: UdpSocket,
-    /// The kernel has not yet said that it cannot cut.
+    /// Cleared once the kernel reports that GSO is unsupported.
     joins: Arc<AtomicBool>,
 }
 
@@ -101,7 +103,8 @@ impl UdpSend for Sender {
 }
 
 impl Sender {
-    /// Sends as one what [`joint`] counted; false when the kernel cannot, and nothing was sent.
+    /// Sends a batch counted by [`joint`] in one call. Returns `false`, with no packet sent, if the kernel
+    /// rejects the batch.
     async fn send_joint(&self, packets: &[Addressed]) -> io::Result<bool> {
         let (first, to) = &packets[0];
         let length = u16::try_from(first.len()).map_err(io::Error::other)?;
@@ -123,19 +126,19 @@ impl Sender {
             return Ok(true);
         };
         match error.raw_os_error().map(Errno::from_raw) {
-            // A device on the way cannot add up checksums, or the kernel is too old.
+            // The outgoing device has no checksum offload, or the kernel is too old.
             Some(Errno::EIO | Errno::ENOPROTOOPT | Errno::EOPNOTSUPP) => {
                 self.joins.store(false, Ordering::Relaxed);
                 Ok(false)
             }
-            // A packet is larger than the way to that node lets through.
+            // A segment exceeds the path MTU to this peer.
             Some(Errno::EINVAL | Errno::EMSGSIZE) => Ok(false),
             _ => Err(error),
         }
     }
 }
 
-/// How many of the first packets have none that could go with them.
+/// Returns the number of leading packets that cannot start a batch.
 fn lone(packets: &[Addressed]) -> usize {
     let mut starts = 0..packets.len();
     starts
@@ -143,7 +146,8 @@ fn lone(packets: &[Addressed]) -> usize {
         .unwrap_or(packets.len())
 }
 
-/// How many of the first packets can go as one: to one place, of one length, a shorter one last.
+/// Returns the number of leading packets that form one batch. They share a destination and a length, except
+/// that the last may be shorter.
 fn joint(packets: &[Addressed]) -> usize {
     let (first, to) = &packets[0];
     let mut bytes = 0;

@@ -20,7 +20,7 @@ fn at(receiver: &UdpSocket) -> SocketAddr {
     receiver.local_addr().expect("an address")
 }
 
-/// Packets that each begin with their number.
+/// Returns packets of the given lengths, each filled with its index.
 fn packets(lengths: &[usize], to: SocketAddr) -> Vec<Addressed> {
     let pool = PacketBufPool::<4096>::new(0);
     let packet = |(number, length): (usize, &usize)| {
@@ -48,7 +48,7 @@ async fn send(sender: &Sender, mut packets: Vec<Addressed>) {
     assert!(packets.is_empty(), "some stay");
 }
 
-/// What arrives, as lengths and first bytes.
+/// Receives `count` datagrams and returns the length and first byte of each.
 fn arrivals(receiver: &UdpSocket, count: usize) -> Vec<(usize, u8)> {
     let mut buffer = [0; 65_536];
     let mut one = || (receiver.recv(&mut buffer).expect("it arrives"), buffer[0]);
@@ -91,7 +91,7 @@ async fn a_kernel_that_cannot_cut_gets_them_one_by_one() {
 async fn a_refusal_for_one_load_is_none_for_the_next() {
     let to = receiver();
     let sender = sender().await;
-    // More parts than any kernel makes of one: refused as are those that are too large for their way.
+    // No kernel accepts this many segments. The error is the same as for a segment above the path MTU.
     let load = packets(&[10; 200], at(&to));
     assert!(
         !sender.send_joint(&load).await.expect("no failure"),

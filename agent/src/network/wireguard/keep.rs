@@ -1,5 +1,6 @@
-//! Keeps this node's end of WireGuard as the newest view says, while any encrypted network concerns the node: keys made
-//! and followed, the device there, the other nodes known to it. Looks every second meanwhile, because nobody tells.
+//! WireGuard reconciler. While the view contains an encrypted network, it generates and rotates the node's
+//! key and keeps the device and its peers configured. It polls every second, because WireGuard sends no
+//! change notifications.
 
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
@@ -18,37 +19,37 @@ use crate::network::mended::{Mended, record_repair};
 use crate::network::model::Interface;
 use crate::network::view::{self, View};
 
-/// Between two looks.
+/// Interval between reconcile passes.
 const LOOK_MS: u64 = 1_000;
 
-/// What the node should be.
+/// The state that the reconciler works towards.
 #[derive(Debug, Clone, Default)]
 enum Shown {
-    /// Nothing is known yet: all stays as it is.
+    /// No view has arrived yet, so the device is left unchanged.
     #[default]
     Nothing,
-    /// A part of this cluster.
+    /// Apply this view.
     View(Arc<View>),
-    /// Without a trace of a cluster.
+    /// Remove the device and the keys.
     Clear,
 }
 
-/// How far it is.
+/// Status of the WireGuard reconciler.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Told {
-    /// What the cluster is to know this node by; none while it seals nothing.
+    /// The public key to advertise to the cluster, or `None` if the node does not use WireGuard.
     pub key: Option<TunnelKey>,
-    /// Who seals; none while nobody does.
+    /// The backend in use, or `None` if WireGuard is not running.
     pub means: Option<Means>,
-    /// Why nothing can be sealed.
+    /// The error from the last pass, if it failed.
     pub problem: Option<String>,
     /// Recent repairs of the WireGuard device, oldest first.
     pub repairs: Vec<Mended>,
-    /// Nothing of it is left.
+    /// Whether the device and the keys have been removed.
     pub cleared: bool,
 }
 
-/// Sees to it until it is dropped. The device stays when it ends: traffic goes on.
+/// Handle to the WireGuard reconciler, which stops on drop. The device stays, so traffic continues.
 #[derive(Debug)]
 pub struct Sealing {
     shown: watch::Sender<Shown>,
@@ -57,11 +58,12 @@ pub struct Sealing {
 }
 
 impl Sealing {
-    /// Begins with nothing known; `keys` is the file of the node's keys. Needs a tokio runtime.
+    /// Spawns the reconciler without a view. `keys` is the path of the key file. Requires a tokio runtime.
     #[must_use]
     pub fn start(kernel: Arc<dyn Kernel>, keys: PathBuf) -> Self {
         let (shown, seen) = watch::channel(Shown::default());
-        // An agent that starts again says nothing else than before: without a key the others would let go of this node.
+        // A restarted agent must advertise its previous key immediately. Otherwise the other nodes would
+        // remove it as a peer.
         let (told_to, told) = watch::channel(Told {
             key: Keyring::told(&keys),
             ..Told::default()
@@ -77,17 +79,17 @@ impl Sealing {
         Self { shown, told, job }
     }
 
-    /// From now on seals what this view says.
+    /// Sets the view to apply.
     pub fn show(&self, view: &Arc<View>) {
         self.shown.send_replace(Shown::View(Arc::clone(view)));
     }
 
-    /// From now on seals nothing, and forgets the keys.
+    /// Starts removing the device and the keys.
     pub fn clear(&self) {
         self.shown.send_replace(Shown::Clear);
     }
 
-    /// How far it is, and the changes of that.
+    /// Subscribes to the reconciler's status.
     #[must_use]
     pub fn told(&self) -> watch::Receiver<Told> {
         self.told.clone()
@@ -104,7 +106,7 @@ struct Work {
     kernel: Arc<dyn Kernel>,
     path: PathBuf,
     keys: Option<Keyring>,
-    /// What was carried out last.
+    /// The configuration of the last pass, if it succeeded.
     before: Option<Wish>,
     told: watch::Sender<Told>,
 }
@@ -117,7 +119,7 @@ impl Work {
             if let Some(told) = told {
                 self.tell(told);
             }
-            // Where nothing is sealed there is nothing to look at.
+            // There is no need to poll while WireGuard is unused.
             let idle = matches!(now, Shown::Nothing) || self.told.borrow().cleared;
             let pause = if idle {
                 Duration::MAX
@@ -154,7 +156,8 @@ impl Work {
         let mut repairs = self.told.borrow().repairs.clone();
         record_repair(&mut repairs, repaired.unwrap_or_default());
         Some(Told {
-            // It stays while nothing can be sealed: the others would have to meet this node anew for every hitch.
+            // Keep advertising the key after a failure. Otherwise every transient error would make the peers
+            // remove and re-add this node.
             key: self.keys.as_ref().map(Keyring::newest),
             means,
             problem,
@@ -163,7 +166,7 @@ impl Work {
         })
     }
 
-    /// Nothing is to be sealed here.
+    /// Removes the key file and the device.
     async fn end(&mut self) -> Told {
         let is = self.told.borrow().clone();
         if is.cleared {
@@ -208,7 +211,7 @@ impl Work {
         })
     }
 
-    /// The keys, a new one among them when it is time.
+    /// Returns the keyring, after loading it and rotating the key if needed.
     fn keys(&mut self, told: Option<TunnelKey>) -> Result<&Keyring, String> {
         let now = clock::wall();
         let words = |error: &dyn std::error::Error| {

@@ -1,4 +1,5 @@
-//! What the cluster is told of this node's key, from the start of the agent to the end of the last encrypted network.
+//! Tests which public key the node advertises, from agent startup until the last encrypted network is
+//! removed.
 
 use std::sync::Arc;
 use std::time::Duration;

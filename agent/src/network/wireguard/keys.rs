@@ -1,5 +1,8 @@
-//! The node's private keys: made here, kept in one file that nobody else reads, never sent anywhere. At most two: the one
-//! in force, and the next until the cluster knows it.
+//! The node's WireGuard private keys. They are generated locally, stored in a file that only the owner can
+//! read, and never leave the node.
+//!
+//! The keyring holds at most two keys. During a rotation, the old key stays active until the view contains
+//! the new public key.
 
 use std::fmt;
 use std::fs;
@@ -13,36 +16,36 @@ use zeroize::Zeroize as _;
 
 use crate::atomic_file;
 
-/// Beginning of the file; another number is another format.
+/// First line of the key file, which includes the format version.
 const HEAD: &str = "shoal tunnel keys 1";
-/// A key is followed by a new one after so long, milliseconds: seven days. Removing the file has the same effect at once.
+/// Age at which a key is rotated: seven days. Deleting the key file rotates it immediately.
 const LIFE_MS: u64 = 7 * 86_400_000;
 
-/// A private key. Its debug output says nothing.
+/// A private key. It is redacted in debug output and zeroed on drop.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PrivateKey([u8; 32]);
 
-/// Why keys cannot be kept.
+/// Failure to load or store the keys.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyError {
-    /// The file system said no.
+    /// A file operation failed.
     #[error("the key file {path}")]
     Io {
-        /// The file.
+        /// Path of the key file.
         path: PathBuf,
-        /// Its words.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// It is none of ours.
+    /// The file is corrupt or has an unknown format version.
     #[error("{path} is no key file of this version: remove it, and a new key is made")]
     Damaged {
-        /// The file.
+        /// Path of the key file.
         path: PathBuf,
     },
 }
 
-/// Keys with the times of their making, oldest first.
+/// The private keys with their creation times, oldest first.
 #[derive(Debug)]
 pub struct Keyring {
     path: PathBuf,
@@ -50,13 +53,13 @@ pub struct Keyring {
 }
 
 impl PrivateKey {
-    /// A new one from the system's randomness.
+    /// Generates a random key.
     #[must_use]
     pub fn random() -> Self {
         Self::from_bytes(rand::random())
     }
 
-    /// One from bytes, in the form that all implementations agree on (RFC 7748, section 5).
+    /// Creates a key from raw bytes, clamped as in RFC 7748, section 5.
     #[must_use]
     pub fn from_bytes(mut bytes: [u8; 32]) -> Self {
         bytes[0] &= 0b1111_1000;
@@ -64,13 +67,13 @@ impl PrivateKey {
         Self(bytes)
     }
 
-    /// Its bytes: for whoever seals, and for the file.
+    /// Returns the secret bytes, for configuring WireGuard and writing the key file.
     #[must_use]
     pub const fn secret_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// What others know it by.
+    /// Derives the public key.
     #[must_use]
     pub fn public(&self) -> TunnelKey {
         let public = PublicKey::from(&StaticSecret::from(self.0));
@@ -91,10 +94,10 @@ impl fmt::Debug for PrivateKey {
 }
 
 impl Keyring {
-    /// The keys of a file; a first one where there is no file.
+    /// Loads the key file, or creates it with a new key if it does not exist.
     ///
     /// # Errors
-    /// When the file can be neither read nor written, or is none of ours.
+    /// Fails if the file cannot be read, parsed or written.
     pub fn open(path: PathBuf, now: Timestamp) -> Result<Self, KeyError> {
         let keys = match fs::read_to_string(&path) {
             Ok(text) => parse(&text).ok_or_else(|| KeyError::Damaged { path: path.clone() })?,
@@ -108,20 +111,20 @@ impl Keyring {
         Ok(ring)
     }
 
-    /// What the cluster was told last, as far as a file says; makes nothing.
+    /// Reads the last advertised public key from the key file, without creating the file.
     #[must_use]
     pub fn told(path: &Path) -> Option<TunnelKey> {
         let keys = parse(&fs::read_to_string(path).ok()?)?;
         keys.last().map(|(key, _)| key.public())
     }
 
-    /// What the cluster is told.
+    /// Returns the public key to advertise to the cluster.
     #[must_use]
     pub fn newest(&self) -> TunnelKey {
         self.last().public()
     }
 
-    /// The key that the other nodes believe in, where it is one of these; else the newest.
+    /// Returns the private key for the public key that the peers know, or the newest key if none matches.
     #[must_use]
     pub fn in_force(&self, told: Option<TunnelKey>) -> PrivateKey {
         let mut keys = self.keys.iter().map(|(key, _)| key);
@@ -129,10 +132,13 @@ impl Keyring {
         known.unwrap_or_else(|| self.last()).clone()
     }
 
-    /// Makes a new key where the newest is too old or its file was removed, and forgets what has been followed.
+    /// Advances key rotation. `told` is this node's public key in the view.
+    ///
+    /// Generates a key if the file was deleted, or if the newest key is known to the cluster and has expired.
+    /// Drops the old key once the cluster knows the new one.
     ///
     /// # Errors
-    /// When the file cannot be written; all stays as it is then.
+    /// Fails if the file cannot be written, in which case the keyring is unchanged.
     pub fn turn(&mut self, told: Option<TunnelKey>, now: Timestamp) -> Result<(), KeyError> {
         let is_told = told == Some(self.newest());
         let made = self.keys.last().map(|(_, made)| *made).unwrap_or_default();
@@ -148,10 +154,10 @@ impl Keyring {
         Ok(())
     }
 
-    /// Removes keys and file: the node is in no cluster any more.
+    /// Deletes the key file, if it exists.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if the file cannot be deleted.
     pub fn forget(path: &Path) -> Result<(), KeyError> {
         match fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(KeyError::Io {
@@ -167,7 +173,7 @@ impl Keyring {
         key
     }
 
-    /// A next key; of two that were there, the one in force stays.
+    /// Generates the next key. The active key stays, and a pending key is replaced.
     fn add(&mut self, now: Timestamp) -> Result<(), KeyError> {
         let mut keys: Vec<_> = self.keys.first().cloned().into_iter().collect();
         keys.push((PrivateKey::random(), now));
@@ -216,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_public_key_is_the_one_that_other_implementations_compute() {
-        // As `wg pubkey` does.
+        // The expected value is the output of `wg pubkey`.
         let public = "a4e09292b651c278b9772c569f5fa9bb13d906b46ab68c9df9dc2b4409f8a209";
         let key = PrivateKey::from_bytes([1; 32]).public();
         assert_eq!(data_encoding::HEXLOWER.encode(key.as_bytes()), public);

@@ -1,6 +1,19 @@
-//! Sealing what encrypted networks send from node to node: WireGuard below a tunnel of its own. The kernel's where it has
-//! one, otherwise a program of ours that outlives the agent. Nothing here decides what is encrypted; where this fails,
-//! nothing is sent.
+//! WireGuard encryption of the traffic that encrypted networks send between nodes.
+//!
+//! ```text
+//! bridge --> shlvxe (VXLAN) --> shlwg (WireGuard) --> underlay
+//! ```
+//!
+//! Encrypted networks have their own VXLAN device, which runs over the WireGuard device. Kernel WireGuard is
+//! used if available. Otherwise the agent starts a userspace implementation as a separate process, which
+//! keeps running while the agent restarts.
+//!
+//! Each node generates its own key and reports the public key to the manager, which distributes it in the
+//! views. Every other node with a key becomes a peer that may send only from its own tunnel address. Keys are
+//! rotated every seven days.
+//!
+//! The view determines which networks are encrypted. If WireGuard fails, their traffic is dropped and never
+//! sent in the clear.
 
 mod datagrams;
 mod keep;
@@ -22,44 +35,44 @@ pub use keys::{KeyError, Keyring, PrivateKey};
 pub use settings::{Change, Seen, SeenPeer, change};
 pub use uapi::{UapiError, ask};
 
-/// File of the node's keys, in the agent's directory.
+/// Name of the key file in the agent's state directory.
 pub const KEYS: &str = "tunnel.keys";
 
-/// What this node's end should be.
+/// Desired configuration of the WireGuard device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wish {
-    /// The key in force.
+    /// The active private key.
     pub key: PrivateKey,
-    /// Address at which other hosts reach this one.
+    /// The address at which other hosts reach this one.
     pub host: Ipv4Addr,
-    /// Address inside.
+    /// This node's address inside the tunnel.
     pub address: Interface,
-    /// UDP port.
+    /// UDP listen port.
     pub port: u16,
-    /// The other nodes.
+    /// The other nodes, by public key.
     pub peers: BTreeMap<TunnelKey, Peer>,
 }
 
-/// Another node.
+/// Desired configuration of a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
-    /// Where it listens.
+    /// The peer's host address and WireGuard port.
     pub endpoint: SocketAddrV4,
-    /// Its address inside, the only one that it may send from.
+    /// The peer's address inside the tunnel, which is its only allowed IP.
     pub address: Ipv4Addr,
 }
 
-/// Who seals.
+/// The WireGuard implementation in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Means {
-    /// The kernel.
+    /// Kernel WireGuard.
     Kernel,
-    /// A program of ours.
+    /// Userspace WireGuard, run as `shoal-agent tunnel`.
     Program,
 }
 
 impl Means {
-    /// As operators read it.
+    /// Returns the name shown to operators.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -69,20 +82,20 @@ impl Means {
     }
 }
 
-/// How far it is.
+/// Result of one attempt to configure WireGuard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
-    /// Who seals; none while nobody does.
+    /// The backend in use, or `None` if the device was removed or the attempt failed.
     pub means: Option<Means>,
-    /// Why nobody does, or not as it should be.
+    /// The error message, if the attempt failed.
     pub problem: Option<String>,
     /// The object that had to be repaired although the desired state had not changed.
     pub repaired: Option<String>,
 }
 
-/// Where the program that seals is found.
+/// Returns the path of the userspace process's control socket.
 #[must_use]
 pub fn socket() -> PathBuf {
-    // Where `wg` looks for programs.
+    // The `wg` tool looks for userspace implementations in this directory.
     PathBuf::from(format!("/run/wireguard/{}.sock", super::ours::WIREGUARD_DEVICE))
 }

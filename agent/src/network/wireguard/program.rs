@@ -1,5 +1,7 @@
-//! The program that seals where the kernel cannot: `shoal-agent tunnel`, started by the agent, which it outlives. It knows
-//! its device and its socket and is told all else over that. It ends when its device is removed.
+//! Userspace WireGuard (`shoal-agent tunnel`), for kernels without WireGuard.
+//!
+//! The agent starts this process, which outlives it. The arguments name the device and the control socket,
+//! and all other configuration arrives over that socket. The process exits when its device is deleted.
 
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -14,43 +16,45 @@ use tokio::net::UnixListener;
 
 use super::datagrams::Datagrams;
 
-/// What a burst of packets may fill while the program is not scheduled, bytes.
+/// Socket buffer size, which absorbs bursts while the process is not scheduled.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// How long the kernel gathers what was opened, nanoseconds: that of one connection goes on to its task as one, and is
-/// acknowledged once. Measured: 20 us gain less, 200 us no more; what ends a request or an answer does not wait.
+/// GRO flush timeout. The kernel merges the decrypted packets of a connection for this long, so the task
+/// receives and acknowledges them as one. The last packet of a request or response is not delayed.
+///
+/// In measurements, 20 microseconds gained less and 200 gained no more.
 const GATHER_NS: u32 = 50_000;
 
-/// How often it looks whether its device is still there.
+/// Interval for checking that the device still exists.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// Why it cannot seal.
+/// Failure to start userspace WireGuard.
 #[derive(Debug, thiserror::Error)]
 pub enum ProgramError {
-    /// No device.
+    /// The TUN device cannot be created.
     #[error("device {name} cannot be made: a program needs root, /dev/net/tun and the kernel's `tun` for it")]
     Device {
-        /// Its name.
+        /// Name of the device.
         name: String,
-        /// Why.
+        /// The error from gotatun.
         #[source]
         source: gotatun::device::Error,
     },
-    /// Nobody could tell it anything.
+    /// The control socket cannot be created.
     #[error("the socket {path}")]
     Socket {
-        /// Where.
+        /// Path of the socket.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
 }
 
-/// Seals until the device is removed.
+/// Runs WireGuard until the device is deleted.
 ///
 /// # Errors
-/// When there is no device, or no socket.
+/// Fails if the device or the control socket cannot be created.
 pub async fn run(name: &str, path: &Path) -> Result<(), ProgramError> {
     let device = |source| ProgramError::Device {
         name: name.to_owned(),
@@ -60,7 +64,7 @@ pub async fn run(name: &str, path: &Path) -> Result<(), ProgramError> {
     let build = gotatun::device::build().with_udp(Datagrams::with_buffers(BUFFER_BYTES));
     let build = build.with_uapi(server).with_ip(gathering(name).map_err(device)?);
     let mut sealing = build.build().await.map_err(device)?;
-    // Only who has the device listens.
+    // Bind the socket after creating the device, so that only the device's owner listens on it.
     let listener = listen(path).map_err(|source| ProgramError::Socket {
         path: path.to_owned(),
         source,
@@ -74,7 +78,7 @@ pub async fn run(name: &str, path: &Path) -> Result<(), ProgramError> {
     Ok(())
 }
 
-/// The device, which gathers.
+/// Creates the TUN device with generic receive offload (GRO) enabled.
 fn gathering(name: &str) -> Result<TunDevice, gotatun::device::Error> {
     let mut wanted = tun::Configuration::default();
     wanted.tun_name(name).platform_config(|linux| {
@@ -88,7 +92,8 @@ fn gathering(name: &str) -> Result<TunDevice, gotatun::device::Error> {
     Ok(TunDevice::from_tun_device(made)?)
 }
 
-/// Returns when the device is removed. The kernel tells that in a way that the runtime does not hear.
+/// Returns once the device is deleted. It polls, because tokio does not notice the way the kernel signals the
+/// deletion.
 async fn gone(name: &str) {
     let Ok(socket) = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)) else {
         return std::future::pending().await;
@@ -99,7 +104,7 @@ async fn gone(name: &str) {
     }
 }
 
-/// The keys pass here: nobody but root may look.
+/// Binds the control socket. Only root may access it, because private keys pass through it.
 fn listen(path: &Path) -> io::Result<UnixListener> {
     if let Some(folder) = path.parent() {
         let mut make = std::fs::DirBuilder::new();
@@ -121,7 +126,7 @@ async fn answer(listener: &UnixListener, client: &UapiClient) {
             Err(error) => Err(error),
         };
         match stream.and_then(|stream| stream.set_nonblocking(false).map(|()| stream)) {
-            // A thread of its own reads it to its end.
+            // A dedicated thread serves the connection until it closes.
             Ok(stream) => client.clone().wrap_read_write(stream),
             Err(error) => {
                 tracing::warn!(%error, "nobody could be heard");

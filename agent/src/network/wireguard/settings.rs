@@ -1,5 +1,5 @@
-//! From how WireGuard should be set and how it is to what has to be said. Pure. Peers that are right are left alone: what
-//! is said of a peer ends its session.
+//! Computes the difference between the desired and the observed WireGuard configuration. Correct peers are
+//! left alone, because reconfiguring a peer ends its session.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,47 +8,48 @@ use shoal_proto::tunnel_key::TunnelKey;
 
 use super::{Peer, PrivateKey, Wish};
 
-/// How it is set.
+/// Observed configuration of the WireGuard device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// Its own public key; none before the first.
+    /// The device's public key, or `None` if no key is set yet.
     pub key: Option<TunnelKey>,
-    /// UDP port.
+    /// UDP listen port.
     pub port: u16,
-    /// The other ends.
+    /// Peers by public key.
     pub peers: BTreeMap<TunnelKey, SeenPeer>,
 }
 
-/// Another end.
+/// Observed configuration of a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SeenPeer {
-    /// Where it was told to be, or was heard last.
+    /// The configured endpoint, or the source of the peer's latest packet.
     pub endpoint: Option<SocketAddr>,
-    /// What it may send from, with lengths of prefixes.
+    /// Allowed IPs, as addresses with prefix lengths.
     pub allowed: Vec<(IpAddr, u8)>,
 }
 
-/// What has to be said.
+/// An update to the configuration of the WireGuard device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Change {
-    /// Another key of its own; ends all sessions.
+    /// A new private key. Setting it ends all sessions.
     pub key: Option<PrivateKey>,
-    /// Another port.
+    /// A new listen port.
     pub port: Option<u16>,
-    /// Ends that go.
+    /// Peers to remove.
     pub removed: Vec<TunnelKey>,
-    /// Ends that come, or are set anew.
+    /// Peers to add or reconfigure.
     pub put: BTreeMap<TunnelKey, Peer>,
 }
 
-/// What leads from `seen` to the wish; none when all is right. `before`: the wish before this one, which was carried out.
+/// Returns the change that turns `seen` into the desired configuration, or `None` if they match. `before` is
+/// the last configuration that was applied.
 #[must_use]
 pub fn change(wish: &Wish, seen: &Seen, before: Option<&Wish>) -> Option<Change> {
     let stays = |key: &TunnelKey, peer: &Peer| {
         let Some(is) = seen.peers.get(key) else {
             return false;
         };
-        // One that was heard from elsewhere is answered there: that is WireGuard's to follow.
+        // WireGuard follows a peer that roams. Keep its current endpoint unless the desired one has changed.
         let told = before.and_then(|before| before.peers.get(key));
         let endpoint = SocketAddr::V4(peer.endpoint);
         let there = told.is_some_and(|told| told.endpoint == peer.endpoint) || is.endpoint == Some(endpoint);
@@ -96,7 +97,7 @@ pub(in crate::network) mod tests {
         }
     }
 
-    /// As it is when the wish was carried out.
+    /// Returns the configuration that is observed after `wish` is applied.
     pub(in crate::network) fn seen(wish: &Wish) -> Seen {
         let peers = wish.peers.iter().map(|(key, peer)| {
             let seen = SeenPeer {
