@@ -22,9 +22,9 @@
 //! integration, the WireGuard reconciler and the peer probes.
 //!
 //! ```text
-//! view --> desired state --+
-//!                          +--> difference --> operations --> kernel
-//! kernel --> observed state +
+//! view ----> desired state ---+
+//!                             +--> difference --> operations --> kernel
+//! kernel --> observed state --+
 //! ```
 //!
 //! The desired state and the difference are pure functions. The reconcilers reach the kernel through the
