@@ -1,4 +1,4 @@
-//! Compiles the wire schema with protox, so that no protoc is needed.
+//! Compiles the `.proto` files with protox, so that the build does not need `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     #[cfg(feature = "wire")]
@@ -17,7 +17,8 @@ mod wire {
 
     const PACKAGE: &str = "shoal.v1";
 
-    /// Messages whose generated `Debug` would show secrets. `src/wire/redact.rs` implements it instead.
+    /// Messages that contain secrets. `src/wire/redact.rs` implements `Debug` for them instead of the
+    /// generated code.
     const REDACTED: [&str; 14] = [
         "BackupChunk",
         "BlobChunk",
@@ -59,7 +60,8 @@ mod wire {
         Ok(())
     }
 
-    /// The Rust expression that `src/wire/schema.rs` includes: every message, sorted by name.
+    /// Generates the schema table that `src/wire/schema.rs` includes: a Rust expression that lists every
+    /// message, sorted by name.
     fn schema_table(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
         let level = pool
             .get_extension_by_name("shoal.v1.level")

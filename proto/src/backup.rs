@@ -1,26 +1,29 @@
-//! The end of a volume's backup, by which every byte before it is checked. A backup is a tar archive packed with gzip; its
-//! end is one more, empty member of that format which holds the checksum, so that any `tar` still reads the file.
+//! The checksum trailer of a volume backup.
+//!
+//! A backup is a gzipped tar archive followed by one empty gzip member, which holds the SHA-256 of all
+//! preceding bytes in its extra field. The trailer detects truncation and corruption, and any `tar` can still
+//! read the file.
 
 use sha2::Digest as _;
 
-/// Bytes of the end.
+/// Length of the trailer in bytes.
 pub const END_LEN: usize = 58;
-/// An empty member with 36 bytes of its own, in a field called `SH`.
+/// The start of the trailer: a gzip header with 36 extra bytes, holding a subfield `SH` for the checksum.
 const BEFORE: [u8; 16] = [0x1f, 0x8b, 8, 4, 0, 0, 0, 0, 0, 255, 36, 0, b'S', b'H', 32, 0];
-/// No data, its checksum and its length.
+/// The end of the trailer: an empty deflate block, its CRC-32 and its length.
 const AFTER: [u8; 10] = [3, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// Sums up a backup while it is written.
+/// Computes the trailer while a backup is written.
 #[derive(Debug, Clone, Default)]
 pub struct Sum(sha2::Sha256);
 
 impl Sum {
-    /// The next bytes of the file.
+    /// Hashes the next bytes of the backup.
     pub fn add(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// What the file ends with.
+    /// Returns the trailer to append to the backup.
     #[must_use]
     pub fn end(self) -> [u8; END_LEN] {
         let mut end = [0; END_LEN];
@@ -31,27 +34,27 @@ impl Sum {
     }
 }
 
-/// Why a file is not taken for a backup.
+/// An error from verifying a volume backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
-    /// No such end.
+    /// The file does not end with a trailer.
     #[error("it is cut off, or was not made by `shoal volume backup`")]
     NoEnd,
-    /// The bytes are others.
+    /// The checksum does not match the content.
     #[error("its checksum does not fit: it was damaged or changed")]
     Sum,
 }
 
-/// Checks a backup while it is read.
+/// Verifies a backup while it is read.
 #[derive(Debug, Clone, Default)]
 pub struct Check {
     sum: Sum,
-    /// The newest bytes, which may be the end.
+    /// The last bytes read. They are not hashed yet, because they may be the trailer.
     held: Vec<u8>,
 }
 
 impl Check {
-    /// The next bytes of the file.
+    /// Processes the next bytes of the backup.
     pub fn add(&mut self, bytes: &[u8]) {
         self.held.extend_from_slice(bytes);
         if let Some(more) = self.held.len().checked_sub(END_LEN) {
@@ -60,10 +63,10 @@ impl Check {
         }
     }
 
-    /// There are no more.
+    /// Verifies the trailer at the end of the input.
     ///
     /// # Errors
-    /// When the file is not as it was written.
+    /// Fails if the trailer is missing or the checksum does not match.
     pub fn end(self) -> Result<(), Broken> {
         if !self.held.starts_with(&BEFORE) || !self.held.ends_with(&AFTER) {
             return Err(Broken::NoEnd);

@@ -1,4 +1,5 @@
-//! The one Cluster object: rules for everybody, the root of trust, and what every manager must agree on.
+//! The cluster object: cluster-wide settings, the certificate authority, join tokens and other state that all
+//! managers share.
 
 use std::fmt;
 
@@ -12,42 +13,45 @@ use crate::subnet::Subnet;
 use crate::time::Timestamp;
 use crate::unlock_key::UnlockKey;
 
-/// There is exactly one in a state.
+/// The cluster's singleton object.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Written in every certificate.
+    /// The cluster id, which is part of every certificate.
     pub id: ClusterId,
-    /// Version and cause.
+    /// The object's version and the cause of its last change.
     pub meta: Meta,
-    /// Raised when the cluster is restored or recovered; agents obey the highest they saw.
+    /// Incremented by a restore or recovery. Agents follow only the highest incarnation that they have seen.
     pub incarnation: u64,
-    /// Limits what managers may write: see [`crate::level`]. `shoal cluster upgrade --finish` raises it.
+    /// Limits the data formats that managers may write: see [`crate::level`]. `shoal cluster upgrade
+    /// --finish` raises it.
     pub level: u32,
-    /// Rules an operator may change.
+    /// The settings that operators can change.
     pub spec: ClusterSpec,
-    /// The root of trust.
+    /// The certificate authority that signs new certificates.
     pub ca: RootCa,
-    /// Generations of the join tokens' secrets, which are derived from the CA key and never stored.
+    /// Generations of the join token secrets. The secrets are derived from the CA key and never stored.
     pub tokens: TokenGenerations,
-    /// One-use tokens, and for a while those that were used or have expired, so that whoever shows one is told.
+    /// Single-use tokens. Used and expired ones are kept for a while, so that a client gets a specific error.
     pub one_use_tokens: Vec<OneUseToken>,
-    /// Raft ids given out so far; the next manager gets the next number.
+    /// The last Raft id allocated. The next manager gets the following number.
     pub last_raft_id: u64,
-    /// Nodes that were removed; they are refused for ever. Bounded by `REMOVED_NODES_MAX`, oldest go first.
+    /// Removed nodes, which are rejected permanently. The oldest entries are dropped beyond
+    /// `REMOVED_NODES_MAX`.
     pub removed_nodes: Vec<(NodeId, Timestamp)>,
-    /// The overlay number given last; the next node gets one after it, so that a removed node's rests.
+    /// The last overlay number allocated. Allocation continues after it, so that a removed node's number is
+    /// not reused immediately.
     #[serde(default)]
     pub last_overlay: u16,
-    /// The second root that is believed while one takes the place of another.
+    /// The CA rotation in progress, with the second trusted root.
     #[serde(default)]
     pub rotation: Option<RootRotation>,
-    /// Whether managers need a key to start.
+    /// Whether managers need an unlock key to start.
     #[serde(default)]
     pub autolock: Autolock,
-    /// What is left to do since one manager went on alone, if one ever did.
+    /// The cleanup state after a quorum recovery. `None` if there never was one.
     #[serde(default)]
     pub recovery: Option<Recovery>,
-    /// The operators whom the last rotation of the root shut out.
+    /// The operator certificates that the last CA rotation revoked.
     #[serde(default)]
     pub shut_out: Option<ShutOut>,
     /// The last restore from a backup, if there was one.
@@ -59,7 +63,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster on its first day, with the default rules: nobody has joined, nobody was removed.
+    /// Creates a new cluster object with the default settings.
     #[must_use]
     pub fn founded(id: ClusterId, level: u32, ca: RootCa) -> Self {
         Self {
@@ -83,7 +87,7 @@ impl Cluster {
         }
     }
 
-    /// The root certificates that are to be believed, PEM; the one that signs for nodes comes first.
+    /// Returns the trusted root certificates in PEM. The root that signs node certificates comes first.
     #[must_use]
     pub fn roots_pem(&self) -> String {
         let second = match &self.rotation {
@@ -95,47 +99,50 @@ impl Cluster {
     }
 }
 
-/// The two stages in which a root is replaced. Each ends when every daemon has confirmed it.
+/// The two stages of a CA rotation. Each stage ends when every daemon has confirmed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RootRotation {
-    /// Nodes learn to believe the next root; the old one signs.
+    /// The new root is distributed to the nodes as trusted. The old root still signs.
     Announced(RootCa),
-    /// Nodes get certificates of the new root; the old one is still believed.
+    /// The new root signs, and nodes renew their certificates. The old root is still trusted.
     Retiring {
-        /// The old root, PEM. Its key is gone.
+        /// The old root certificate in PEM. Its private key has been deleted.
         certificate_pem: String,
     },
 }
 
-/// Operators who are refused although their root is still believed, or was when their connection was made.
+/// Revokes operator certificates during a CA rotation. Without it, they would work while the old root is
+/// trusted, and on connections that are already open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShutOut {
-    /// All who were admitted before this.
+    /// Operators that were admitted before this time are rejected.
     pub before: Timestamp,
-    /// But the one who asked for it: SHA-256 of that public key.
+    /// SHA-256 of the one exempt public key, which belongs to the operator who started the rotation.
     pub but: Option<Digest>,
 }
 
-/// Whether managers need a key to start.
+/// The autolock setting, which makes managers require a key to start.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Autolock {
-    /// Counts the changes of `key`: a manager that reads its log again does not go back to an older one.
+    /// Incremented when `key` changes, so that a manager that replays its log does not revert to an older
+    /// key.
     pub generation: u64,
-    /// None: they start by themselves.
+    /// The unlock key. `None` if autolock is off.
     pub key: Option<UnlockKey>,
 }
 
-/// What is left to do since one manager went on alone.
+/// The cleanup state after a quorum recovery or a restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Recovery {
-    /// Tasks may run that the lost managers made in this time, and that nobody knows any more.
+    /// A period for which the log was lost. Tasks created in it may still be running without a record in the
+    /// state.
     Gap {
-        /// The last that the survivor had heard.
+        /// The time of the last change in the surviving state.
         since: Timestamp,
-        /// When it went on.
+        /// The time of the recovery.
         until: Timestamp,
     },
-    /// An operator said that such tasks go.
+    /// An operator requested the removal of the unrecorded tasks.
     Purged,
 }
 
@@ -150,77 +157,81 @@ pub struct Restore {
     pub paused: bool,
 }
 
-/// Removed nodes remembered by name. A forgotten one is still refused: it is not in the state.
+/// Maximum number of removed nodes on record. An older one is still rejected, because it is not in the state.
 pub const REMOVED_NODES_MAX: usize = 1_000;
 
-/// Rules an operator may change.
+/// The cluster-wide settings that operators can change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSpec {
-    /// How often an agent says that it lives.
+    /// Interval between agent heartbeats.
     pub heartbeat_period_ms: u64,
-    /// Heartbeats that may be missing before a node is down.
+    /// Number of missed heartbeats before a node is marked down.
     pub heartbeat_misses: u32,
-    /// How long an Engine may be silent while its agent lives.
+    /// Grace period for an unresponsive Engine while its agent is alive.
     pub engine_grace_ms: u64,
     /// How long an update waits for a node's acknowledgement.
     pub ack_timeout_ms: u64,
-    /// Ended tasks kept per slot.
+    /// Number of terminated tasks kept per slot.
     pub task_history_limit: u32,
-    /// Revisions kept per service.
+    /// Number of revisions kept per service.
     pub revision_history_limit: u32,
-    /// How long a node certificate is good.
+    /// Validity period of node certificates.
     pub certificate_lifetime_ms: u64,
-    /// Log driver of tasks that name none. An empty name selects the default driver of each node's Engine.
+    /// Log driver for tasks that specify none. An empty name selects the default driver of each node's
+    /// Engine.
     pub log_driver: LogDriver,
-    /// Evictions in one minute when nodes are lost; zero means no bound but that of a mass loss.
+    /// Maximum number of tasks evicted from lost nodes per minute. Zero means no limit, except for the
+    /// built-in limit that applies when many nodes are lost at once.
     pub evictions_per_minute: u32,
-    /// Where the subnets of networks are taken from that name none.
+    /// Pools from which networks without an explicit subnet get one.
     #[serde(default = "default_address_pools")]
     pub address_pools: Vec<Subnet>,
-    /// How large such a subnet is.
+    /// Prefix length of subnets allocated from the pools.
     #[serde(default = "default_address_pool_prefix")]
     pub address_pool_prefix: u8,
-    /// Where the nodes have their addresses of the overlay; no network overlaps it.
+    /// Subnet for the nodes' overlay addresses. No network may overlap it.
     #[serde(default = "default_overlay_subnet")]
     pub overlay_subnet: Subnet,
-    /// Versions kept of a secret or config, besides older ones that a revision names.
+    /// Number of versions kept per secret or config. Older versions that a revision references are also kept.
     #[serde(default = "default_content_history_limit")]
     pub content_history_limit: u32,
-    /// Whether services may ask for what gives away their node.
+    /// Whether services may use options that give them control of the host.
     #[serde(default)]
     pub privileged: Privileged,
     /// Whether clients resolve image tags at every deploy, rather than only when the image in the file changed.
     #[serde(default)]
     pub always_resolve_images: bool,
-    /// Whether nodes delete the images that they pulled and that no kept revision names.
+    /// Whether nodes delete images that they pulled and that no retained revision references.
     #[serde(default)]
     pub prune_images: bool,
 }
 
-/// Whether services may ask for what gives away their node. What runs stays as it is.
+/// Policy for privileged containers, host namespaces and sensitive host mounts. It does not affect running
+/// tasks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Privileged {
-    /// They may.
+    /// These options are allowed.
     #[default]
     Allow,
-    /// They are refused when they are made or changed.
+    /// Creating or updating a service with these options is rejected.
     Refuse,
 }
 
-/// Pools of addresses a cluster may have.
+/// Maximum number of address pools.
 pub const ADDRESS_POOLS_MAX: usize = 32;
 
-/// The upper half of 10.0.0.0/8: 2,048 networks of the default size, apart from what hosts and Swarm tend to use.
+/// The upper half of 10.0.0.0/8 fits 2,048 networks of the default size, and avoids the ranges that hosts and
+/// Swarm commonly use.
 fn default_address_pools() -> Vec<Subnet> {
     vec![fixed_subnet("10.128.0.0/9")]
 }
 
-/// 2,047 tasks and virtual IPs, and as many nodes.
+/// A /20 fits 2,047 task and virtual IP addresses, and as many nodes.
 const fn default_address_pool_prefix() -> u8 {
     20
 }
 
-/// As many as revisions of a service.
+/// Matches the default revision history limit.
 pub(crate) const fn default_content_history_limit() -> u32 {
     20
 }
@@ -259,48 +270,48 @@ impl Default for ClusterSpec {
 /// The cluster's certificate authority.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootCa {
-    /// The self-signed certificate, PEM.
+    /// The self-signed certificate in PEM.
     pub certificate_pem: String,
-    /// Its private key, PEM (PKCS #8). Leaves a manager only inside the sealed log and snapshots.
+    /// The private key in PEM (PKCS #8). It leaves a manager only inside the sealed log and snapshots.
     pub key_pem: String,
 }
 
-/// Rotating a token raises its generation.
+/// The generation of each role's join token. Rotating a token increments its generation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenGenerations {
-    /// Of the worker token.
+    /// Generation of the worker token.
     pub worker: u64,
-    /// Of the manager token.
+    /// Generation of the manager token.
     pub manager: u64,
-    /// Of the operator token.
+    /// Generation of the operator token.
     pub operator: u64,
 }
 
-/// A token that admits once.
+/// A join token that can be used only once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OneUseToken {
-    /// SHA-256 of its secret part.
+    /// SHA-256 of the token's secret.
     pub secret: Digest,
-    /// What it admits.
+    /// The role that the token grants.
     pub admits: TokenRole,
-    /// The node it is meant for, where it is for one (promotion).
+    /// The only node that may use the token. Set for a promotion.
     pub node: Option<NodeId>,
-    /// When it ends.
+    /// When the token expires.
     pub expires_at: Timestamp,
-    /// Who has used it; that key alone may show it again.
+    /// Set once the token has been used. Only the same key may then present it again.
     pub used: Option<TokenUse>,
 }
 
-/// The use of a one-use token.
+/// A record of the use of a single-use token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenUse {
-    /// SHA-256 of the public key that was certified for it.
+    /// SHA-256 of the public key that the certificate was issued for.
     pub key: Digest,
-    /// When.
+    /// When the token was used.
     pub at: Timestamp,
 }
 
-/// What a join token admits.
+/// The role that a join token grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TokenRole {
     /// An agent.
@@ -321,7 +332,7 @@ impl fmt::Display for TokenRole {
     }
 }
 
-/// The key never shows in a log.
+/// Omits the private key.
 impl fmt::Debug for RootCa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RootCa")

@@ -18,8 +18,8 @@ use crate::id::ClusterId;
 use crate::level;
 use crate::time::Timestamp;
 
-/// The scrypt cost as a power of two. This is age's default: about a second and 256 MiB. It is fixed, because age would
-/// otherwise derive it from the speed of the machine, and a slower machine could refuse the file.
+/// The scrypt cost as a power of two. This is age's default: about a second and 256 MiB. It is fixed, because
+/// age would otherwise derive it from the speed of the machine, and a slower machine could reject the file.
 const WORK_FACTOR: u8 = 18;
 /// The highest cost that is accepted in a file, which needs 4 GiB.
 const WORK_FACTOR_MAX: u8 = 22;
@@ -46,7 +46,7 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    /// The first line of a backup's plaintext.
+    /// Returns the manifest as the first line of a backup's plaintext.
     #[must_use]
     pub fn to_line(&self) -> Vec<u8> {
         let mut line = serde_json::to_vec(self).expect("a manifest is plain data");
@@ -55,7 +55,7 @@ impl Manifest {
     }
 }
 
-/// One line for each fact.
+/// Writes one line for each field.
 impl fmt::Display for Manifest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = i64::try_from(self.created_at.as_ms() / 1_000).unwrap_or_default();
@@ -85,7 +85,7 @@ impl fmt::Display for Manifest {
     }
 }
 
-/// A backup cannot be written or read.
+/// An error from writing or reading a cluster backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// A file cannot be read.
@@ -93,7 +93,7 @@ pub enum BackupError {
     Read {
         /// The backup, passphrase or identity file.
         path: PathBuf,
-        /// The cause.
+        /// The underlying I/O error.
         error: io::Error,
     },
     /// The passphrase is empty.
@@ -101,7 +101,7 @@ pub enum BackupError {
         "the passphrase is empty: a backup contains every secret of the cluster, and is always encrypted"
     )]
     EmptyPassphrase,
-    /// No passphrase was given, and none can be asked for.
+    /// No passphrase was given, and prompting for one failed.
     #[error("cannot ask for the passphrase ({0}); pass --passphrase-file")]
     Prompt(io::Error),
     /// A recipient is not a public key.
@@ -159,7 +159,7 @@ impl Passphrase {
     /// Uses the first line of `text`.
     ///
     /// # Errors
-    /// When that line is empty.
+    /// Fails if that line is empty.
     pub fn new(text: String) -> Result<Self, BackupError> {
         let text = SecretString::from(text);
         let line = text
@@ -173,7 +173,7 @@ impl Passphrase {
     /// Uses the first line of a file.
     ///
     /// # Errors
-    /// When the file cannot be read, or that line is empty.
+    /// Fails if the file cannot be read or that line is empty.
     pub fn from_file(path: &Path) -> Result<Self, BackupError> {
         let text = File::open(path).and_then(|file| io::read_to_string(file.take(KEY_FILE_BYTES_MAX)));
         Self::new(text.map_err(read_error(path))?)
@@ -196,7 +196,7 @@ impl Encryption {
     /// Encrypts to age public keys. Each of their private keys opens the backup.
     ///
     /// # Errors
-    /// When there is no key, one is malformed, or post-quantum and other keys are mixed.
+    /// Fails if there is no key, a key is malformed, or post-quantum and other keys are mixed.
     pub fn to_recipients(keys: &[String]) -> Result<Self, BackupError> {
         let keys: Option<Vec<_>> = keys.iter().map(|key| parse_recipient(key)).collect();
         let keys = keys.ok_or(BackupError::Recipient)?;
@@ -207,7 +207,7 @@ impl Encryption {
     /// Returns a writer for the plaintext. The output is a valid backup only after [`StreamWriter::finish`].
     ///
     /// # Errors
-    /// When the header cannot be written.
+    /// Fails if the header cannot be written.
     pub fn start<W: Write>(self, output: W) -> io::Result<StreamWriter<W>> {
         self.0.wrap_output(output)
     }
@@ -227,17 +227,18 @@ fn parse_recipient(key: &str) -> Option<Box<dyn age::Recipient>> {
 /// The files that may hold the key of a backup.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KeyFiles<'a> {
-    /// A file whose first line is the passphrase.
+    /// A file with the passphrase in its first line.
     pub passphrase: Option<&'a Path>,
     /// A file with age private keys.
     pub identity: Option<&'a Path>,
 }
 
-/// Decrypts and verifies the backup at `path`, and writes its snapshot to `snapshot`. Calls `prompt` if the backup needs a
-/// passphrase and `keys` has none.
+/// Decrypts and verifies the backup at `path`, and writes its snapshot to `snapshot`. Calls `prompt` if the
+/// backup needs a passphrase and `keys` has none.
 ///
 /// # Errors
-/// When the key is wrong, or the file is damaged, not a backup, or too new. `snapshot` may then hold a part of the data.
+/// Fails if the key is wrong, or the file is damaged, not a backup or too new. `snapshot` may then hold
+/// partial data.
 pub fn read(
     path: &Path,
     keys: KeyFiles<'_>,

@@ -1,48 +1,48 @@
-//! A command that an operator runs beside a task, in the task's container. A value; who starts it lies elsewhere.
+//! The spec of a command that runs in a task's container, as with `shoal exec`.
 
 use std::fmt;
 
-/// What to run, and how.
+/// A command and the options for running it.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct CommandSpec {
-    /// The program and its arguments; never empty.
+    /// The program and its arguments. Never empty.
     pub words: Vec<String>,
-    /// `NAME=value`, beside those of the container.
+    /// Additional environment variables, as `NAME=value`.
     pub env: Vec<String>,
-    /// Empty: as the container's own.
+    /// The user to run as. Empty selects the container's user.
     pub user: String,
-    /// Empty: as the container's own.
+    /// The working directory. Empty selects the container's.
     pub directory: String,
-    /// With all the rights the node has.
+    /// Whether to run with extended privileges.
     pub privileged: bool,
-    /// What ties it to whoever runs it.
+    /// The streams that are attached to the client.
     pub tie: Tie,
-    /// It has a terminal of this size.
+    /// The size of the terminal to allocate, if any.
     pub terminal: Option<TerminalSize>,
 }
 
-/// What ties a command to whoever runs it.
+/// How a command is attached to the client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Tie {
-    /// Its output, and its end: it ends with the connection.
+    /// The client receives the output and exit code. The command is terminated when the connection closes.
     #[default]
     Output,
-    /// Its input as well.
+    /// Like `Output`, and the client also provides standard input.
     InputAndOutput,
-    /// Nothing: it runs on by itself.
+    /// The command runs in the background.
     Nothing,
 }
 
 /// Size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TerminalSize {
-    /// Lines.
+    /// The height.
     pub rows: u16,
-    /// Characters in each.
+    /// The width.
     pub columns: u16,
 }
 
-/// Values in the environment never show in a log.
+/// Omits the environment, which may contain secrets.
 impl fmt::Debug for CommandSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CommandSpec")

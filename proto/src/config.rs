@@ -1,10 +1,10 @@
-//! A config: numbered versions of some bytes that tasks see as a file and operators may read.
+//! Configs: versioned data that tasks mount as a file. Unlike secrets, operators can read them back.
 
 use crate::content::Content;
 use crate::id::ConfigId;
 
-/// Largest config.
+/// Maximum size of a config in bytes.
 pub const CONFIG_BYTES_MAX: usize = 1_000 * 1024;
 
-/// A config.
+/// A config's metadata and versions.
 pub type Config = Content<ConfigId>;

@@ -1,4 +1,5 @@
-//! What runs in a container: everything the Engine is told, in our words.
+//! The container spec: image, command, mounts and the other options that the agent passes to the Docker
+//! Engine.
 
 use std::collections::BTreeMap;
 
@@ -8,83 +9,85 @@ use crate::engine::EngineOptions;
 use crate::hook::Hooks;
 use crate::id::{ConfigId, SecretId, VersionId};
 
-/// A container as an operator asked for it. Absent and empty differ where the Engine makes them differ.
+/// A container's configuration. `None` and empty values differ wherever they differ in the Docker Engine API.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerSpec {
-    /// The image as written, such as `nginx:1.27`.
+    /// The image reference as written, such as `nginx:1.27`.
     pub image: String,
-    /// The digest it was resolved to for this revision, such as `sha256:…`; none when it could not be resolved.
+    /// The digest (`sha256:…`) that the image resolved to for this revision. `None` if it could not be
+    /// resolved.
     pub image_digest: Option<String>,
-    /// Replaces the image's entrypoint.
+    /// Overrides the image's entrypoint.
     pub entrypoint: Option<Vec<String>>,
-    /// Replaces the image's command.
+    /// Overrides the image's command.
     pub command: Option<Vec<String>>,
-    /// `NAME=value`, or `NAME` alone to remove one of the image's.
+    /// Environment variables as `NAME=value`, or only `NAME` to unset a variable of the image.
     pub env: Vec<String>,
     /// Container labels.
     pub labels: BTreeMap<String, String>,
-    /// Hostname, with templates.
+    /// The hostname, which may contain template placeholders.
     pub hostname: Option<String>,
-    /// Working directory.
+    /// The working directory.
     pub dir: Option<String>,
-    /// `user[:group]`.
+    /// The user to run as, in the form `user[:group]`.
     pub user: Option<String>,
-    /// Further groups.
+    /// Supplementary groups.
     pub groups: Vec<String>,
-    /// Allocate a terminal.
+    /// Whether to allocate a terminal.
     pub tty: bool,
-    /// Keep standard input open.
+    /// Whether to keep standard input open.
     pub open_stdin: bool,
-    /// Root file system is read-only.
+    /// Whether the root file system is read-only.
     pub read_only: bool,
-    /// Run an init as PID 1; none means the Engine's default.
+    /// Whether to run an init process as PID 1. `None` selects the Engine's default.
     pub init: Option<bool>,
-    /// Signal that asks it to stop.
+    /// The signal that stops the container.
     pub stop_signal: Option<String>,
-    /// How long it may take to stop; none means ten seconds.
+    /// Time between the stop signal and SIGKILL. `None` means ten seconds.
     pub stop_grace_ms: Option<u64>,
-    /// Health check; none means the image's.
+    /// The health check. `None` selects the image's.
     pub health: Option<HealthCheck>,
-    /// File systems.
+    /// Bind, volume, tmpfs and image mounts.
     pub mounts: Vec<Mount>,
-    /// Secrets as files.
+    /// Secrets mounted as files.
     pub secrets: Vec<SecretUse>,
-    /// Configs as files.
+    /// Configs mounted as files.
     pub configs: Vec<ConfigUse>,
-    /// Lines of `/etc/hosts`: `IP name…`.
+    /// Extra `/etc/hosts` entries, as `IP name…`.
     pub hosts: Vec<String>,
-    /// Resolver settings.
+    /// DNS resolver settings.
     pub dns: DnsConfig,
-    /// Added capabilities.
+    /// Linux capabilities to add.
     pub cap_add: Vec<String>,
-    /// Dropped capabilities.
+    /// Linux capabilities to drop.
     pub cap_drop: Vec<String>,
-    /// All rights on the host.
+    /// Whether the container runs in privileged mode.
     pub privileged: bool,
-    /// `no-new-privileges`, `seccomp=…`, `apparmor=…`, `label=…`, as the Engine takes them.
+    /// Security options in the Engine's syntax, such as `no-new-privileges`, `seccomp=…`, `apparmor=…` or
+    /// `label=…`.
     pub security_opt: Vec<String>,
-    /// Kernel settings of the container.
+    /// Namespaced kernel parameters.
     pub sysctls: BTreeMap<String, String>,
-    /// Limits per process.
+    /// Per-process resource limits.
     pub ulimits: Vec<Ulimit>,
-    /// Devices of the host.
+    /// Host devices to expose.
     pub devices: Vec<Device>,
-    /// Size of `/dev/shm` in bytes; none means the Engine's default.
+    /// Size of `/dev/shm`. `None` selects the Engine's default.
     pub shm_bytes: Option<u64>,
-    /// -1000 … 1000.
+    /// OOM score adjustment, from -1000 to 1000.
     pub oom_score_adj: Option<i64>,
-    /// When to pull.
+    /// When to pull the image.
     pub pull: PullPolicy,
-    /// What the Engine does for it beyond that.
+    /// Engine options that Swarm services do not have.
     #[serde(default)]
     pub engine: EngineOptions,
-    /// Commands when it has started and before it is stopped.
+    /// Commands to run after the start and before the stop.
     #[serde(default)]
     pub hooks: Hooks,
 }
 
 impl ContainerSpec {
-    /// The image as it is pulled and run: by digest where the revision has one.
+    /// Returns the reference to pull and run, pinned to the digest if there is one.
     #[must_use]
     pub fn image_reference(&self) -> String {
         match &self.image_digest {
@@ -94,7 +97,7 @@ impl ContainerSpec {
     }
 }
 
-/// Docker refuses `name:tag@digest` in older versions and ignores the tag in all.
+/// Strips the tag. Older Docker versions reject `name:tag@digest`, and all versions ignore the tag in it.
 fn without_tag(image: &str) -> &str {
     match image.rfind(':') {
         Some(colon) if !image[colon..].contains('/') => &image[..colon],
@@ -105,45 +108,45 @@ fn without_tag(image: &str) -> &str {
 /// When an agent pulls an image.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PullPolicy {
-    /// When the node does not have it under its digest or, without a digest, its name.
+    /// Pull if the node lacks the image, compared by digest if there is one and otherwise by name.
     #[default]
     Missing,
-    /// Every time.
+    /// Pull for every task.
     Always,
-    /// Never.
+    /// Use only a local image.
     Never,
 }
 
-/// How the Engine finds out whether a container is healthy. Zero or empty inherits the image's value.
+/// A container health check. Zero or empty fields inherit the image's values.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthCheck {
     /// `["NONE"]`, `["CMD", …]` or `["CMD-SHELL", "…"]`.
     pub test: Vec<String>,
-    /// Time between two checks.
+    /// Interval between checks.
     pub interval_ms: u64,
-    /// Time one check may take.
+    /// Timeout for one check.
     pub timeout_ms: u64,
-    /// Time at the start in which failures do not count.
+    /// Initial period in which failures are not counted.
     pub start_period_ms: u64,
-    /// Time between two checks in the start period.
+    /// Interval between checks during the start period.
     pub start_interval_ms: u64,
-    /// Failures in a row that make it unhealthy.
+    /// Number of consecutive failures that make the container unhealthy.
     pub retries: u32,
 }
 
-/// One mounted file system.
+/// A file system mounted into a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
     /// Absolute path in the container.
     pub destination: String,
-    /// Not writable.
+    /// Whether the mount is read-only.
     pub read_only: bool,
-    /// What is mounted.
+    /// The mount type and source.
     pub kind: MountKind,
 }
 
 impl Mount {
-    /// The name of the volume that is mounted, where it has one.
+    /// Returns the volume name if this mounts a named volume.
     #[must_use]
     pub fn volume(&self) -> Option<&str> {
         match &self.kind {
@@ -153,152 +156,152 @@ impl Mount {
     }
 }
 
-/// What is mounted.
+/// The type and source of a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountKind {
-    /// A path of the host.
+    /// A bind mount of a host path.
     Bind {
         /// Absolute path on the host.
         source: String,
-        /// `rprivate`, `rshared`, …; empty means the Engine's default.
+        /// Mount propagation, such as `rprivate` or `rshared`. Empty selects the Engine's default.
         propagation: String,
-        /// Make the path when it is missing.
+        /// Whether to create the host path if it is missing.
         create: bool,
-        /// What becomes of mounts below the path.
+        /// How submounts of the source are handled.
         #[serde(default)]
         recursion: Recursion,
     },
-    /// A volume.
+    /// A named or anonymous volume.
     Volume {
-        /// Name; empty makes an anonymous one that goes with the task.
+        /// The volume name. Empty creates an anonymous volume that is removed with the task.
         name: String,
-        /// Driver; empty means `local`.
+        /// The volume driver. Empty selects `local`.
         driver: String,
-        /// Options of the driver.
+        /// Options for the volume driver.
         driver_options: BTreeMap<String, String>,
-        /// Labels of the volume.
+        /// Labels for the volume.
         labels: BTreeMap<String, String>,
-        /// Do not copy what the image has at the destination.
+        /// Whether to skip populating the volume from the image's files at the destination.
         no_copy: bool,
-        /// Path inside the volume; empty means all of it.
+        /// Path inside the volume to mount. Empty mounts the whole volume.
         subpath: String,
     },
-    /// Memory.
+    /// An in-memory file system.
     Tmpfs {
-        /// Bytes; zero means no bound but the host's.
+        /// The size limit. Zero means that only the host's limit applies.
         size_bytes: u64,
-        /// File mode of the root; zero means 1777.
+        /// File mode of the root directory. Zero selects 1777 (octal).
         mode: u32,
-        /// Further options of the file system as `mount` takes them, such as `uid=1000,exec`; empty for none.
+        /// Additional mount options, such as `uid=1000,exec`.
         #[serde(default)]
         options: String,
     },
-    /// The files of another image, never writable. Engines have it from 28 on.
+    /// A read-only mount of another image's files. Requires Docker Engine 28 or later.
     Image {
-        /// Its name, with tag or digest.
+        /// The image reference, with a tag or digest.
         image: String,
-        /// Path inside the image; empty means all of it.
+        /// Path inside the image to mount. Empty mounts the whole image.
         subpath: String,
     },
 }
 
-/// What becomes of file systems that are mounted below a path that is bound.
+/// How a bind mount handles submounts of its source.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Recursion {
-    /// They come along; of a read-only mount they are read-only, too, where the kernel can do that.
+    /// Include submounts. In a read-only mount they are also read-only, if the kernel supports that.
     #[default]
     Enabled,
-    /// They stay away.
+    /// Exclude submounts.
     Disabled,
-    /// They come along and stay writable in a read-only mount.
+    /// Include submounts, and leave them writable in a read-only mount.
     Writable,
-    /// They come along and are read-only, or the container does not start.
+    /// Include submounts as read-only. The container fails to start if that is not possible.
     ReadOnly,
 }
 
-/// Which content of a secret or config a task gets, and where it sees it.
+/// The location and permissions of a secret or config file in the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileTarget {
-    /// Absolute path, or a name below `/run/secrets` (secrets) or `/` (configs).
+    /// An absolute path, or a name relative to `/run/secrets` (secrets) or `/` (configs).
     pub path: String,
-    /// Owner: number or name as the container knows it; empty means 0.
+    /// The owner, as a number or a name known in the container. Empty means 0.
     pub uid: String,
-    /// Group; empty means 0.
+    /// The group, as a number or a name. Empty means 0.
     pub gid: String,
-    /// Mode bits.
+    /// File permission bits.
     pub mode: u32,
 }
 
-/// A secret as a file.
+/// A secret mounted as a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretUse {
-    /// Name as asked for.
+    /// The secret's name in the request.
     pub name: String,
-    /// Which secret: none as asked for, filled in when the revision is made.
+    /// The secret's id. `None` in a request, and set when the revision is created.
     pub secret: Option<SecretId>,
-    /// Which version: none as asked for, filled in when the revision is made.
+    /// The version's id. `None` in a request, and set when the revision is created.
     pub version: Option<VersionId>,
-    /// Where.
+    /// The file in the container.
     pub file: FileTarget,
 }
 
-/// A config as a file.
+/// A config mounted as a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigUse {
-    /// Name as asked for.
+    /// The config's name in the request.
     pub name: String,
-    /// Which config: none as asked for, filled in when the revision is made.
+    /// The config's id. `None` in a request, and set when the revision is created.
     pub config: Option<ConfigId>,
-    /// Which version: none as asked for, filled in when the revision is made.
+    /// The version's id. `None` in a request, and set when the revision is created.
     pub version: Option<VersionId>,
-    /// Where.
+    /// The file in the container.
     pub file: FileTarget,
 }
 
-/// Resolver settings of a container.
+/// A container's DNS resolver settings, as in `resolv.conf`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsConfig {
-    /// Addresses.
+    /// Name server addresses.
     pub nameservers: Vec<String>,
-    /// Domains.
+    /// Search domains.
     pub search: Vec<String>,
-    /// Options.
+    /// Resolver options, such as `ndots:2`.
     pub options: Vec<String>,
 }
 
-/// A limit per process.
+/// A per-process resource limit.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ulimit {
-    /// `nofile`, `nproc`, …
+    /// The limit's name, such as `nofile` or `nproc`.
     pub name: String,
-    /// Soft limit; -1 means none.
+    /// The soft limit, or -1 for unlimited.
     pub soft: i64,
-    /// Hard limit; -1 means none.
+    /// The hard limit, or -1 for unlimited.
     pub hard: i64,
 }
 
-/// A device of the host.
+/// A host device exposed to a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
     /// Path on the host.
     pub host: String,
     /// Path in the container.
     pub container: String,
-    /// `rwm` or part of it.
+    /// Cgroup permissions: a subset of `rwm`.
     pub permissions: String,
 }
 
-/// Where the output of a task goes.
+/// The log driver for a task's output.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogDriver {
-    /// `json-file`, `local`, `journald`, …; empty means the Engine's default.
+    /// The driver name, such as `json-file`, `local` or `journald`. Empty selects the Engine's default.
     pub name: String,
-    /// Options of the driver.
+    /// Options for the log driver.
     pub options: BTreeMap<String, String>,
 }
 
 impl LogDriver {
-    /// Three files of ten megabytes: enough for a look back, and never a full disk.
+    /// Returns `json-file` with three files of 10 MB, which keeps recent output without filling the disk.
     #[must_use]
     pub fn bounded_default() -> Self {
         let options = [("max-size", "10m"), ("max-file", "3")];

@@ -1,19 +1,20 @@
-//! What the Engine calls a container. Every manager keeps one such id of each task, so it takes no more than it must.
+//! Docker container ids in a compact form. Every manager stores one per task, so the usual id takes 32 bytes
+//! and no allocation.
 
 use std::fmt;
 
 use data_encoding::HEXLOWER;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The Engine's id of a container.
+/// A Docker container id.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ContainerId(Form);
 
 #[derive(Clone, PartialEq, Eq)]
 enum Form {
-    /// What is written as 64 hexadecimal digits, as Engines do.
+    /// An id of 64 lowercase hexadecimal digits, as the Engine generates them.
     Bytes([u8; 32]),
-    /// Any other.
+    /// An id in any other format.
     Text(Box<str>),
 }
 

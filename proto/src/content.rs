@@ -1,5 +1,7 @@
-//! What secrets and configs are alike in: numbered versions of some bytes, which travel apart, as a blob. Who may see the
-//! bytes, and how many there may be, is said where each of the two is.
+//! The object type shared by secrets and configs: a name and a list of versions.
+//!
+//! The content itself is transferred separately as a blob, and referenced by digest. The `secret` and
+//! `config` modules define the size limits and document access.
 
 use std::collections::BTreeMap;
 
@@ -10,63 +12,63 @@ use crate::id::{StackId, VersionId};
 use crate::object::Meta;
 use crate::time::Timestamp;
 
-/// What a template of a secret or a config may call, beside what Go's language has: the functions that Swarm adds to it.
+/// The functions that Swarm adds to Go's template language for secret and config templates.
 pub const TEMPLATE_FUNCTIONS: [&str; 4] = ["env", "secret", "config", "join"];
 
-/// A secret or a config as the cluster holds it; `I` is the type of its id and says which.
+/// A secret or config. The id type `I` distinguishes the two.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content<I> {
-    /// Never used again.
+    /// The id, which is never reused.
     pub id: I,
-    /// Version and cause.
+    /// The object's version and the cause of its last change.
     pub meta: Meta,
-    /// The stack it belongs to.
+    /// The owning stack, if any.
     pub stack: Option<StackId>,
-    /// Unique among secrets, or among configs, ignoring case.
+    /// The name, unique among secrets or among configs (case-insensitive).
     pub name: String,
-    /// Labels.
+    /// User-defined labels.
     pub labels: BTreeMap<String, String>,
-    /// The last one is what whoever asks for it gets from now on. One whose bytes are asked for again moves there.
-    /// Never empty.
+    /// The stored versions. Never empty. The last one is current, and new references resolve to it.
+    /// Submitting the content of an older version moves that version to the end.
     pub versions: Vec<ContentVersion>,
 }
 
 /// One version of a secret's or config's content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentVersion {
-    /// What revisions name.
+    /// The id by which service revisions reference this version.
     pub id: VersionId,
-    /// Counts from 1.
+    /// The version number. Starts at 1.
     pub number: u64,
-    /// Of the bytes.
+    /// Digest of the content.
     pub digest: Digest,
-    /// How many bytes.
+    /// Size of the content.
     pub size_bytes: u64,
-    /// When it came.
+    /// When the version was created.
     pub created_at: Timestamp,
-    /// Whether a node fills the bytes in for each task.
+    /// Whether the content is a template.
     #[serde(default)]
     pub form: ContentForm,
 }
 
-/// What the bytes of a secret or config are.
+/// Distinguishes literal content from a template.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ContentForm {
-    /// What a task sees.
+    /// Tasks receive the content unchanged.
     #[default]
     Plain,
-    /// A template in Go's language, which the node fills in for each task.
+    /// A Go template that the node renders for each task.
     Template,
 }
 
 impl ContentForm {
-    /// As messages say it.
+    /// Converts the `template` flag of a wire message.
     #[must_use]
     pub const fn of(template: bool) -> Self {
         if template { Self::Template } else { Self::Plain }
     }
 
-    /// Whether a node has to fill it in.
+    /// Returns whether the node must render the content.
     #[must_use]
     pub const fn is_template(self) -> bool {
         matches!(self, Self::Template)

@@ -1,34 +1,34 @@
-//! What a service waits for when it is deployed: other services, each until something is true of it.
+//! Service dependencies (`depends_on`): conditions on other services that a deployment waits for.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Another service that has to be there first.
+/// A dependency on another service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Dependency {
     /// Full name of the other service.
     pub service: String,
-    /// What has to be true of it.
+    /// The condition that the other service must meet.
     pub condition: Condition,
-    /// Whether it has to exist at all; one that need not is waited for only while it does.
+    /// Whether the other service must exist. An optional dependency applies only while it does.
     pub required: bool,
-    /// Whether the service gets new tasks, too, when a deployment gives the other one new tasks.
+    /// Whether this service's tasks are also replaced when a deployment replaces those of the other service.
     pub restart: bool,
 }
 
-/// Services one service waits for at most.
+/// Maximum number of dependencies per service.
 pub const DEPENDENCIES_MAX: usize = 64;
 
-/// What has to be true of a service before those that wait for it begin.
+/// The condition that a dependency must meet before dependent services start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Condition {
-    /// Each of its tasks ran; where there is a health check that means that it held.
+    /// Every task has reached the running state, which includes passing its health check if it has one.
     #[default]
     Started,
-    /// Each of its tasks runs now, and its health check holds.
+    /// Every task is currently running and passing its health check.
     Healthy,
-    /// Each of its tasks ended with exit code 0.
+    /// Every task exited with code 0.
     Completed,
 }
 
@@ -43,7 +43,7 @@ impl fmt::Display for Condition {
 }
 
 impl Dependency {
-    /// On a service that must be there, and that nothing else of it is asked for.
+    /// Creates a required dependency without `restart`.
     #[must_use]
     pub fn on(service: impl Into<String>, condition: Condition) -> Self {
         Self {
@@ -56,7 +56,7 @@ impl Dependency {
 }
 
 impl fmt::Display for Dependency {
-    /// With all that was asked for, but for its own name: `healthy, optional`.
+    /// Writes the condition and options without the service name, for example `healthy, optional`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.condition)?;
         f.write_str(if self.required { "" } else { ", optional" })?;

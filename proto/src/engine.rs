@@ -1,106 +1,108 @@
-//! What the Engine does for a container beyond what Swarm's services know, in the words of a Compose file. Whatever is not
-//! asked for is the Engine's to choose. Values are checked here for both doors: the file's and the managers'.
+//! Container options that the Docker Engine supports but Swarm services do not, named as in a Compose file.
+//!
+//! Unset options use the Engine's defaults. The Compose loader and the managers' API share the validation
+//! functions here.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// How a container is set apart from its host, and what it may take of it besides memory, processors and processes.
+/// A container's namespaces, runtime, and resource controls other than the CPU, memory and PID limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineOptions {
-    /// Whose shared memory and queues it sees.
+    /// The IPC namespace.
     pub ipc: IpcMode,
-    /// Whose processes it sees.
+    /// The PID namespace.
     pub pid: Space,
-    /// Whose hostname it has.
+    /// The UTS (hostname) namespace.
     pub uts: Space,
-    /// Whose users its users are.
+    /// The user namespace.
     pub users: Space,
-    /// Whose control groups it sees.
+    /// The cgroup namespace.
     pub cgroup: Space,
-    /// Control group in which the Engine makes its own; empty means the Engine's default.
+    /// The parent cgroup. Empty selects the Engine's default.
     pub cgroup_parent: String,
-    /// Cores it runs on, such as `0-3,5`; empty means all.
+    /// The CPUs that the container may use, such as `0-3,5`. Empty means all.
     pub cpuset: String,
-    /// Weight among containers that want more than there is; zero means the Engine's default, 1024.
+    /// Relative CPU weight under contention. Zero selects the Engine's default, 1024.
     pub cpu_shares: u64,
-    /// Memory and swap together in bytes; -1 means as much swap as there is. Needs a limit of memory.
+    /// Limit for memory plus swap, or -1 for unlimited swap. Requires a memory limit.
     pub memory_swap_bytes: Option<i64>,
-    /// How readily its memory is swapped out: 0 to 100.
+    /// Memory swappiness, from 0 to 100.
     pub swappiness: Option<u32>,
-    /// Nothing of it is killed when its memory is used up. Needs a limit of memory.
+    /// Whether to disable the OOM killer. Requires a memory limit.
     pub oom_kill_disable: bool,
-    /// Share and limits of its reading and writing.
+    /// Block I/O weights and limits.
     pub block_io: BlockIo,
-    /// Devices it may use once they appear, such as `c 13:* rmw`.
+    /// Device cgroup rules, such as `c 13:* rmw`. They also cover devices that appear later.
     pub device_rules: Vec<String>,
-    /// Options of the Engine's storage, such as `size`.
+    /// Storage driver options, such as `size`.
     pub storage: BTreeMap<String, String>,
-    /// Program that runs it, as the Engine's configuration names it; empty means the Engine's default.
+    /// The name of an OCI runtime in the Engine's configuration. Empty selects the default.
     pub runtime: String,
-    /// Notes for that program.
+    /// Annotations for the OCI runtime.
     pub annotations: BTreeMap<String, String>,
     /// The container's domain name, if the service sets no host name. Otherwise it is part of the host name.
     #[serde(default)]
     pub domain_name: String,
 }
 
-/// Whose of something a container sees.
+/// The mode of a Linux namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Space {
-    /// The Engine's default: its own, but for control groups of older kernels.
+    /// The Engine's default. This is private, except for the cgroup namespace on older kernels.
     #[default]
     Engine,
-    /// Its own.
+    /// The container has its own namespace.
     Private,
-    /// The host's.
+    /// The container shares the host's namespace.
     Host,
 }
 
-/// Whose shared memory and queues a container sees.
+/// The mode of the IPC namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum IpcMode {
     /// The Engine's default.
     #[default]
     Engine,
-    /// Its own, without `/dev/shm`.
+    /// A private namespace without `/dev/shm`.
     None,
-    /// Its own.
+    /// A private namespace.
     Private,
-    /// Its own, which containers started by hand may join.
+    /// A private namespace that standalone containers may join.
     Shareable,
-    /// The host's.
+    /// The host's namespace.
     Host,
 }
 
-/// Reading from and writing to devices of the host.
+/// Block I/O weights and limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlockIo {
-    /// Weight among containers, 10 to 1000; zero means the Engine's default.
+    /// Relative weight from 10 to 1000. Zero selects the Engine's default.
     pub weight: u32,
-    /// Other weights for some devices.
+    /// Per-device weights that override `weight`.
     pub device_weights: Vec<DeviceRate>,
-    /// Most bytes a second that are read.
+    /// Read limits in bytes per second.
     pub read_bps: Vec<DeviceRate>,
-    /// Most bytes a second that are written.
+    /// Write limits in bytes per second.
     pub write_bps: Vec<DeviceRate>,
-    /// Most reads a second.
+    /// Read limits in operations per second.
     pub read_iops: Vec<DeviceRate>,
-    /// Most writes a second.
+    /// Write limits in operations per second.
     pub write_iops: Vec<DeviceRate>,
 }
 
-/// A number for one device.
+/// A weight or rate limit for one block device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceRate {
     /// Path on the host, such as `/dev/sda`.
     pub path: String,
-    /// Weight, bytes or operations.
+    /// The weight, bytes per second or operations per second.
     pub rate: u64,
 }
 
 impl Space {
-    /// The Engine's word, which is that of Compose files; none where nothing was asked for.
+    /// Returns the value used by the Engine API and Compose files, or `None` for the Engine's default.
     #[must_use]
     pub const fn word(self) -> Option<&'static str> {
         match self {
@@ -112,7 +114,7 @@ impl Space {
 }
 
 impl IpcMode {
-    /// The Engine's word, which is that of Compose files; none where nothing was asked for.
+    /// Returns the value used by the Engine API and Compose files, or `None` for the Engine's default.
     #[must_use]
     pub const fn word(self) -> Option<&'static str> {
         match self {
@@ -126,7 +128,8 @@ impl IpcMode {
 }
 
 impl EngineOptions {
-    /// The first option that cannot be together with the rest of a container, as its key in a Compose file, and why.
+    /// Returns the first option that conflicts with the container's hostname or memory limit, as its Compose
+    /// key and an error message.
     #[must_use]
     pub fn conflict(&self, hostname: Option<&str>, memory_bytes: u64) -> Option<(&'static str, String)> {
         if self.uts == Space::Host && hostname.is_some() {
@@ -152,10 +155,10 @@ impl EngineOptions {
     }
 }
 
-/// A list of cores, such as `0-3,5`.
+/// Validates a CPU list, such as `0-3,5`.
 ///
 /// # Errors
-/// What was written, and what would be right.
+/// Returns a message with the expected format.
 pub fn cpuset(text: &str) -> Result<String, String> {
     let core = |text: &str| text.parse::<u16>().ok();
     let is_part = |part: &str| match part.split_once('-') {
@@ -172,10 +175,10 @@ pub fn cpuset(text: &str) -> Result<String, String> {
     ))
 }
 
-/// A rule for devices, such as `c 13:* rmw`.
+/// Validates a device cgroup rule, such as `c 13:* rmw`.
 ///
 /// # Errors
-/// What was written, and what would be right.
+/// Returns a message with the expected format.
 pub fn device_rule(text: &str) -> Result<String, String> {
     let is_number = |number: &str| number == "*" || number.parse::<u32>().is_ok();
     let words: Vec<&str> = text.split(' ').collect();
@@ -196,18 +199,18 @@ pub fn device_rule(text: &str) -> Result<String, String> {
     ))
 }
 
-/// How readily memory is swapped out.
+/// Validates a swappiness value.
 ///
 /// # Errors
-/// What was asked for, and what would be right.
+/// Fails if it is greater than 100.
 pub fn swappiness(value: u32) -> Result<u32, String> {
     within(value, 0..=100)
 }
 
-/// A weight among containers; zero stands for the Engine's default.
+/// Validates a block I/O weight. Zero selects the Engine's default.
 ///
 /// # Errors
-/// What was asked for, and what would be right.
+/// Fails unless it is zero or from 10 to 1000.
 pub fn weight(value: u32) -> Result<u32, String> {
     if value == 0 {
         Ok(0)
@@ -227,10 +230,10 @@ fn within(value: u32, range: std::ops::RangeInclusive<u32>) -> Result<u32, Strin
     ))
 }
 
-/// The name of a runtime.
+/// Validates the name of an OCI runtime.
 ///
 /// # Errors
-/// What was written, and what would be right.
+/// Fails if it has characters other than letters, digits, `-`, `_`, `.` and `/`.
 pub fn runtime(text: &str) -> Result<String, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/');
     if text.chars().all(plain) {

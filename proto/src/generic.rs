@@ -1,117 +1,119 @@
-//! Generic resources: countable things of a node, such as GPUs or licences. By kind there are so many, or each has a name
-//! of its own. What a node has, what a task asks for and what it was given are told in the same words.
+//! Generic resources: discrete node resources such as GPUs or licences.
+//!
+//! Each kind is either a count (`ssd=4`) or a list of names (`gpu=GPU-1,GPU-2`). This module defines, parses
+//! and validates a node's inventory, a task's request and a task's allocation.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Kinds that one node has or one task asks for.
+/// Maximum number of kinds per node or task.
 pub const KINDS_MAX: usize = 100;
 
-/// Things of one kind that have names.
+/// Maximum number of named resources of one kind.
 pub const NAMES_MAX: usize = 1_000;
 
-/// Longest kind or name, in bytes.
+/// Maximum length of a kind or name, in bytes.
 pub const WORD_MAX: usize = 128;
 
-/// The most of one kind that is only counted.
+/// Maximum count of an unnamed resource.
 pub const COUNT_MAX: u64 = 1_000_000;
 
-/// Things by kind: what a node has, or what a task was given of it.
+/// Generic resources by kind: a node's inventory or a task's allocation.
 pub type Things = BTreeMap<String, Portion>;
 
-/// What a task asks for, by kind.
+/// A task's generic resource requests by kind.
 pub type Wishes = BTreeMap<String, Wish>;
 
-/// What there is of one kind. Never nothing.
+/// A non-zero amount of one kind of generic resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Portion {
-    /// So many, each as good as any other.
+    /// A number of interchangeable units.
     Count(u64),
-    /// Each with its name, in the node's order.
+    /// Named units, in the order in which the node lists them.
     Named(Vec<String>),
 }
 
-/// What a task asks for of one kind.
+/// A task's request for one kind of generic resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wish {
-    /// How many, or which.
+    /// The requested units.
     pub quantity: Quantity,
-    /// The Engine's driver that hands them to the container; empty means the one that the node names.
+    /// The Engine's device driver. Empty selects the driver configured on the node.
     pub driver: String,
-    /// What the container may do with them, such as `compute`; for the Engine's driver.
+    /// Driver capabilities, such as `compute`.
     pub capabilities: Vec<String>,
-    /// For the Engine's driver.
+    /// Driver options.
     pub options: BTreeMap<String, String>,
 }
 
-/// How many things of one kind, or which.
+/// Selects the units of a generic resource that a task needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Quantity {
-    /// Any so many.
+    /// This number of arbitrary units.
     Count(u64),
-    /// All that the node has, so that nobody else may have any.
+    /// All of the node's units, exclusively.
     All,
-    /// These, by name, or by place in the node's order counted from zero.
+    /// Specific units, by name or by zero-based index in the node's list.
     These(Vec<String>),
 }
 
-/// Why a text names no things.
+/// An error from parsing or validating generic resources.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidThings {
-    /// No kind.
+    /// The text has no `KIND=` prefix.
     #[error("{0:?} names no kind: write KIND=COUNT or KIND=NAME, such as ssd=4 or gpu=GPU-1,GPU-2")]
     NoKind(String),
-    /// A kind that cannot be one.
+    /// The kind is empty, too long or has an invalid character.
     #[error("{0:?} is not a kind: expected 1 to {WORD_MAX} letters, digits, - _ . and /, such as gpu")]
     Kind(String),
-    /// A name that cannot be one.
+    /// A name is empty, too long or has an invalid character.
     #[error(
         "{name:?} is not a name of a {kind}: expected 1 to {WORD_MAX} characters without spaces and commas"
     )]
     Name {
-        /// The kind.
+        /// The resource kind.
         kind: String,
-        /// The name.
+        /// The invalid name.
         name: String,
     },
-    /// None, or too many.
+    /// The count is out of range.
     #[error("{kind}={count}: expected a count from 1 to {COUNT_MAX}")]
     Count {
-        /// The kind.
+        /// The resource kind.
         kind: String,
-        /// As written.
+        /// The invalid count.
         count: String,
     },
-    /// Numbers and names.
+    /// A list of names contains a number.
     #[error("{kind} has a number beside other values: write one count, or names that are no numbers")]
     Mixed {
-        /// The kind.
+        /// The resource kind.
         kind: String,
     },
-    /// One name for two things.
+    /// A name occurs twice.
     #[error("{kind} {name} is named twice")]
     Twice {
-        /// The kind.
+        /// The resource kind.
         kind: String,
-        /// The name.
+        /// The duplicate name.
         name: String,
     },
-    /// More than anybody has.
+    /// There are too many kinds, or too many names of one kind.
     #[error("{what}: {found} are too many, at most {limit} are taken")]
     TooMany {
-        /// Kinds, or things of one.
+        /// The list that is too long.
         what: String,
-        /// How many.
+        /// Its length.
         found: usize,
-        /// How many are taken.
+        /// The maximum length.
         limit: usize,
     },
 }
 
 impl Portion {
-    /// How many there are.
+    /// Returns the number of units.
     #[must_use]
     pub fn size(&self) -> u64 {
         match self {
@@ -120,10 +122,10 @@ impl Portion {
         }
     }
 
-    /// Whether it can be what a node has of this kind.
+    /// Validates the amount as a node's inventory of `kind`.
     ///
     /// # Errors
-    /// When it is nothing, too much, or names cannot be told apart.
+    /// Fails if the amount is zero or too large, or a name is invalid, numeric or repeated.
     pub fn check(&self, kind: &str) -> Result<(), InvalidThings> {
         let names = match self {
             Self::Count(count) => return count_in_bounds(kind, *count),
@@ -140,7 +142,7 @@ impl Portion {
 }
 
 impl Wish {
-    /// Nothing but how many.
+    /// Creates a request without a driver, capabilities or options.
     #[must_use]
     pub const fn of(quantity: Quantity) -> Self {
         Self {
@@ -153,10 +155,10 @@ impl Wish {
 }
 
 impl Quantity {
-    /// Whether somebody can be given that.
+    /// Validates the quantity as a request for `kind`.
     ///
     /// # Errors
-    /// When it is nothing, too much, or names one thing twice.
+    /// Fails if the quantity is zero or too large, or a name is invalid or repeated.
     pub fn check(&self, kind: &str) -> Result<(), InvalidThings> {
         match self {
             Self::Count(count) => count_in_bounds(kind, *count),
@@ -166,10 +168,11 @@ impl Quantity {
     }
 }
 
-/// A kind as it is compared: whether it is written `GPU` or `gpu` makes no difference, as in the container's variable.
+/// Validates a kind and converts it to lower case. Kinds are case-insensitive, as in the container's
+/// environment variable.
 ///
 /// # Errors
-/// When it cannot be one.
+/// Fails if the kind is empty, too long or has an invalid character.
 pub fn kind(text: &str) -> Result<String, InvalidThings> {
     let text = text.trim();
     let right = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
@@ -179,11 +182,12 @@ pub fn kind(text: &str) -> Result<String, InvalidThings> {
     Ok(text.to_ascii_lowercase())
 }
 
-/// Reads what an Engine is told as `node-generic-resources`: `ssd=4`, `gpu=GPU-1,gpu=GPU-2`, and shorter `gpu=GPU-1,GPU-2`.
-/// One number is a count; anything else are names.
+/// Parses a node's inventory in the syntax of the Engine's `node-generic-resources` option: `ssd=4`,
+/// `gpu=GPU-1,gpu=GPU-2`, or the short form `gpu=GPU-1,GPU-2`. A single number is a count, and all other
+/// values are names.
 ///
 /// # Errors
-/// What is wrong, and what would be right.
+/// Fails on a missing or invalid kind, count or name.
 pub fn parse(text: &str) -> Result<Things, InvalidThings> {
     let mut values = BTreeMap::<String, Vec<&str>>::new();
     let mut last = None;
@@ -211,10 +215,10 @@ pub fn parse(text: &str) -> Result<Things, InvalidThings> {
     values.into_iter().map(portion).collect()
 }
 
-/// Reads what a task asks for of one kind: `gpu=2`, `gpu=all`, or `gpu=GPU-1,GPU-2`.
+/// Parses a task's request for one kind: `gpu=2`, `gpu=all` or `gpu=GPU-1,GPU-2`.
 ///
 /// # Errors
-/// What is wrong, and what would be right.
+/// Fails on a missing or invalid kind, count or name.
 pub fn wish(text: &str) -> Result<(String, Quantity), InvalidThings> {
     let (name, value) = text
         .split_once('=')
@@ -229,7 +233,7 @@ pub fn wish(text: &str) -> Result<(String, Quantity), InvalidThings> {
     Ok((kind, quantity))
 }
 
-/// As an operator writes them: `gpu=GPU-1,GPU-2 ssd=4`.
+/// Formats resources for display, for example `gpu=GPU-1,GPU-2 ssd=4`.
 #[must_use]
 pub fn words(things: &Things) -> String {
     let words: Vec<String> = things
@@ -260,7 +264,7 @@ fn check_names(kind: &str, names: &[String]) -> Result<(), InvalidThings> {
     let right = |c: char| c.is_ascii_graphic() && c != ',';
     let is_name = |name: &str| !name.is_empty() && name.len() <= WORD_MAX && name.chars().all(right);
     let wrong = names.iter().find(|name| !is_name(name));
-    // No names at all are as little as an empty one.
+    // An empty list is reported as an empty name.
     let wrong = wrong.cloned().or_else(|| names.is_empty().then(String::new));
     let kind = kind.to_owned();
     if let Some(name) = wrong {

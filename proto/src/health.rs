@@ -7,18 +7,18 @@ use crate::time::Timestamp;
 /// How well an object works, from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthState {
-    /// It is as requested.
+    /// The object is in its desired state.
     Healthy,
-    /// It is changing as requested.
+    /// A requested change is in progress.
     Updating,
-    /// A change waits for an operator.
+    /// A change is waiting for an operator.
     Paused,
-    /// Its state cannot be confirmed.
+    /// The object's state cannot be confirmed.
     #[default]
     Unknown,
-    /// It works with less capacity or redundancy than requested.
+    /// The object works with less capacity or redundancy than requested.
     Degraded,
-    /// It does not work.
+    /// The object does not work.
     Down,
 }
 
@@ -33,7 +33,7 @@ impl HealthState {
         Self::Down,
     ];
 
-    /// The name in tables, JSON and metrics.
+    /// Returns the name used in tables, JSON and metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -46,13 +46,13 @@ impl HealthState {
         }
     }
 
-    /// Whether an operator should investigate.
+    /// Returns whether an operator should investigate.
     #[must_use]
     pub fn is_problem(self) -> bool {
         self > Self::Updating
     }
 
-    /// This state with its reason and the time at which it began.
+    /// Combines this state with its reason and start time.
     #[must_use]
     pub fn because(self, reason: impl Into<String>, since: Timestamp) -> Health {
         Health {
@@ -74,7 +74,7 @@ impl fmt::Display for HealthState {
 pub struct Health {
     /// The state.
     pub state: HealthState,
-    /// The cause. Empty if there is nothing to explain.
+    /// The cause of the state. Empty if it needs no explanation.
     pub reason: String,
     /// When the state began.
     pub since: Timestamp,
@@ -94,16 +94,16 @@ impl fmt::Display for Health {
 pub struct ServiceHealth {
     /// The health of the whole service.
     pub health: Health,
-    /// Slots with a healthy task on a node that is up, or whose task completed as intended.
+    /// Slots with a healthy task on a node that is up, or with a task that completed as intended.
     pub available: u64,
-    /// Slots that are available with the wanted revision.
+    /// Available slots that run the desired revision.
     pub updated: u64,
-    /// Slots of the wanted revision that are in a crash loop.
+    /// Slots of the desired revision that are in a crash loop.
     pub crashing: u64,
 }
 
 impl ServiceHealth {
-    /// The updated slots. `None` if the manager reports no health, as 0.1.0 does.
+    /// Returns the number of updated slots, or `None` if the manager reports no health, as 0.1.0 does.
     #[must_use]
     pub fn reported_updated(&self) -> Option<u64> {
         (self.health != Health::default()).then_some(self.updated)
@@ -117,6 +117,6 @@ pub struct Problem {
     pub kind: String,
     /// The object's name.
     pub name: String,
-    /// What is wrong.
+    /// The object's health, with the reason.
     pub health: Health,
 }

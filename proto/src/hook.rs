@@ -1,35 +1,35 @@
-//! Commands at two turns of a task's life, run by the agent in the task's container. Values; who runs them lies elsewhere.
+//! Lifecycle hooks: commands that the agent runs in a task's container after it starts and before it stops.
 
 use serde::{Deserialize, Serialize};
 
 use crate::command::CommandSpec;
 
-/// What a task does beside its own process.
+/// The lifecycle hooks of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hooks {
-    /// In order, when its container has started; it counts as running after the last.
+    /// Run in order after the container starts. The task counts as running once the last one finishes.
     pub post_start: Vec<Hook>,
-    /// In order, before its container is asked to stop; not when it ends by itself.
+    /// Run in order before the container is stopped. Skipped if the container exits by itself.
     pub pre_stop: Vec<Hook>,
 }
 
-/// One command; the next waits for its end.
+/// A hook command. It must finish before the next hook starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {
-    /// The program and its arguments; never empty.
+    /// The program and its arguments. Never empty.
     pub words: Vec<String>,
-    /// `NAME=value`, beside those of the container.
+    /// Additional environment variables, as `NAME=value`.
     pub env: Vec<String>,
-    /// Empty: as the container's own.
+    /// The user to run as. Empty selects the container's user.
     pub user: String,
-    /// Empty: as the container's own.
+    /// The working directory. Empty selects the container's.
     pub directory: String,
-    /// With all the rights the node has.
+    /// Whether to run with extended privileges.
     pub privileged: bool,
 }
 
 impl Hook {
-    /// As the command it is.
+    /// Converts the hook to a command spec.
     #[must_use]
     pub fn command(&self) -> CommandSpec {
         CommandSpec {

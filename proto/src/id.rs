@@ -1,8 +1,8 @@
-//! Typed identifiers: 25 characters of `[a-z0-9]`, sortable by creation, one type per kind.
+//! Typed ids: 25 characters of `[a-z0-9]` that sort by creation time.
 //!
-//! The first nine characters are the creation time in base 36, the other sixteen tell apart what was made at one time.
-//! This file never makes randomness: the caller passes it in. In memory an id is the number that its characters are, in
-//! 16 bytes: tables are searched by ids more than anything else is done.
+//! The first nine characters are the creation time in base 36, and the other sixteen are random. The caller
+//! supplies the randomness. In memory, an id is the 128-bit number that its text encodes, because lookup by
+//! id is the most frequent operation on the state.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -18,25 +18,26 @@ use crate::time::Timestamp;
 pub const ID_LEN: usize = 25;
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
-/// Digits that are read and written as one `u64`. A `u128` is slow to divide, and an id is one digit and two such groups.
+/// Number of digits converted as one `u64`. Dividing a `u128` is slow, so an id is split into one digit and
+/// two such groups.
 const GROUP_LEN: usize = 12;
 const GROUP: u128 = 36_u128.pow(GROUP_LEN as u32);
 
-/// The first number that does not fit in the sixteen characters after the time.
+/// The number of distinct values of the sixteen random characters.
 const REST: u128 = 36_u128.pow(16);
 
-/// The last millisecond of which every id fits in 16 bytes, in the year 3324.
+/// The last millisecond for which every id fits in 128 bits, in the year 3324.
 const TIME_MAX: u128 = u128::MAX / REST - 1;
 
-/// Why a text is not an id.
+/// An error from parsing an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is not an id: an id has 25 characters of a-z and 0-9 and begins with 0 to f")]
 pub struct InvalidId {
-    /// What was given.
+    /// The invalid input.
     pub text: String,
 }
 
-/// The 25 characters of an id, on the stack. It can be used as a `str`.
+/// The text of an id, stored on the stack. Dereferences to `str`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct IdText([u8; ID_LEN]);
 
@@ -71,7 +72,7 @@ impl fmt::Debug for IdText {
     }
 }
 
-/// Time before rest, as one number.
+/// Encodes an id with the time in the high digits and the random value in the low digits.
 fn compose(now: Timestamp, rest: u128) -> [u8; 16] {
     let time = u128::from(now.as_ms()).min(TIME_MAX);
     (time * REST + rest % REST).to_be_bytes()
@@ -105,7 +106,8 @@ fn parse(text: &str) -> Result<[u8; 16], InvalidId> {
     Ok(number.to_be_bytes())
 }
 
-/// None where the length is another, a character is no digit, or the number has more than 128 bits.
+/// Decodes base 36. Returns `None` if the length is wrong, a character is invalid or the value overflows 128
+/// bits.
 fn to_number(text: &[u8]) -> Option<u128> {
     let text: &[u8; ID_LEN] = text.try_into().ok()?;
     let first = u128::from(read_group(&text[..1])?);
@@ -123,8 +125,8 @@ fn read_group(characters: &[u8]) -> Option<u64> {
         })
 }
 
-/// What each byte is worth as a digit, 36 or more where it is none. A table, because digits and letters come in no order
-/// and a processor would guess half of the branches between them wrong.
+/// Maps each byte to its digit value, or to 36 or more if it is invalid. A table avoids a branch between
+/// digits and letters, which the CPU would often mispredict.
 static VALUES: [u8; 256] = {
     let mut values = [u8::MAX; 256];
     let mut value = 0;
@@ -135,7 +137,7 @@ static VALUES: [u8; 256] = {
     values
 };
 
-/// Reads an id from a text or from its bytes, wherever these lie, without a copy of them.
+/// Deserializes an id from its text or binary form without allocating.
 struct Reader;
 
 impl Visitor<'_> for Reader {
@@ -162,7 +164,7 @@ macro_rules! ids {
         pub struct $name([u8; 16]);
 
         impl Ord for $name {
-            /// The order of the characters. Numbers, because those are compared without a call.
+            /// Compares as integers, which gives the order of the text and avoids a call to `memcmp`.
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
                 u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
@@ -177,19 +179,19 @@ macro_rules! ids {
         }
 
         impl $name {
-            /// A new id made at `now`; `random` must differ between any two calls.
+            /// Creates an id with the creation time `now`. `random` must differ between any two calls.
             #[must_use]
             pub fn new(now: Timestamp, random: u128) -> Self {
                 Self(compose(now, random))
             }
 
-            /// When it was made, as written in its first nine characters.
+            /// Returns the creation time encoded in the first nine characters.
             #[must_use]
             pub fn created_at(&self) -> Timestamp {
                 creation_time(self.0)
             }
 
-            /// The 25 characters.
+            /// Returns the 25-character text form.
             #[must_use]
             pub fn text(&self) -> IdText {
                 to_text(self.0)
@@ -216,7 +218,8 @@ macro_rules! ids {
         }
 
         impl Serialize for $name {
-            /// As its text, but where only programs read it: the log and snapshots name millions.
+            /// Uses text in human-readable formats and 16 bytes otherwise, because the log and snapshots
+            /// contain millions of ids.
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 if serializer.is_human_readable() {
                     serializer.serialize_str(&self.text())
@@ -240,33 +243,34 @@ macro_rules! ids {
 }
 
 ids! {
-    /// Names a cluster; written in every certificate.
+    /// Identifies a cluster. It is part of every certificate.
     ClusterId;
-    /// Names a node: one host's membership.
+    /// Identifies a node, which is one membership of a host.
     NodeId;
-    /// Names a service.
+    /// Identifies a service.
     ServiceId;
-    /// Names one immutable revision of a service's template.
+    /// Identifies an immutable revision of a service's template.
     RevisionId;
-    /// Names a task: one attempt to fill a slot.
+    /// Identifies a task.
     TaskId;
-    /// Names a network.
+    /// Identifies a network.
     NetworkId;
-    /// Names a secret, whatever its versions.
+    /// Identifies a secret across all of its versions.
     SecretId;
-    /// Names a config, whatever its versions.
+    /// Identifies a config across all of its versions.
     ConfigId;
-    /// Names a volume on one node.
+    /// Identifies a volume on one node.
     VolumeId;
-    /// Names a stack.
+    /// Identifies a stack.
     StackId;
-    /// Names one version of a secret or a config.
+    /// Identifies one version of a secret or config.
     VersionId;
-    /// Names one writing call, so that a repeat is answered and not carried out again.
+    /// Identifies a write request, so that a retry returns the original response instead of being applied
+    /// again.
     RequestId;
-    /// Names one session of an agent.
+    /// Identifies an agent session.
     SessionId;
-    /// Names an operator, as written in the operator's certificate.
+    /// Identifies an operator. It is part of the operator's certificate.
     OperatorId;
 }
 
@@ -277,7 +281,7 @@ mod tests {
     use super::{ID_LEN, NodeId};
     use crate::time::Timestamp;
 
-    /// The greatest number of 128 bits.
+    /// The text of `u128::MAX`.
     const LAST: &str = "f5lxx1zz5pnorynqglhzmsp33";
 
     #[test]

@@ -1,4 +1,4 @@
-//! The parts of a daemon's command line that both have. Reads a token where it was said to be, and nothing else.
+//! Command-line arguments shared by the agent and the manager.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
@@ -9,10 +9,10 @@ use shoal_proto::identity::MACHINE_ID_FILE;
 
 use crate::kind::Kind;
 
-/// The host the daemon runs on.
+/// Host options
 #[derive(Debug, Clone, Args)]
 pub struct HostArgs {
-    /// Where state and identity are kept
+    /// Directory for state and identity
     #[arg(
         long,
         env = "SHOAL_DATA_DIR",
@@ -20,26 +20,26 @@ pub struct HostArgs {
         value_name = "DIR"
     )]
     pub data_dir: PathBuf,
-    /// The file with this host's machine-id
+    /// Path of the host's machine-id file
     #[arg(long, env = "SHOAL_MACHINE_ID_FILE", default_value = MACHINE_ID_FILE, value_name = "FILE", hide = true)]
     pub machine_id_file: PathBuf,
-    /// The name this host goes by; its hostname where not given
+    /// Name of this host (default: the system hostname)
     #[arg(long, env = "SHOAL_HOSTNAME", value_name = "NAME", hide = true)]
     pub hostname: Option<String>,
 }
 
 impl HostArgs {
-    /// The identity folder, which the daemons of a host share.
+    /// Returns the identity directory, which the agent and the manager of a host share.
     #[must_use]
     pub fn identity_dir(&self) -> PathBuf {
         self.data_dir.join("identity")
     }
 }
 
-/// A join token, or where it is.
+/// Join token options
 #[derive(Debug, Args)]
 pub struct TokenArgs {
-    /// The join token; better from --token-file, standard input (`-`) or the environment
+    /// Join token; prefer --token-file, standard input (`-`) or the environment
     #[arg(
         long,
         env = "SHOAL_TOKEN",
@@ -47,26 +47,26 @@ pub struct TokenArgs {
         conflicts_with = "token_file"
     )]
     pub token: Option<String>,
-    /// A file with the join token
+    /// Read the join token from a file
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 }
 
-/// There is no token where it was said to be.
+/// An error from reading the join token.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
-    /// In no file.
+    /// The token file cannot be read.
     #[error("token file {}", .path.display())]
     File {
-        /// Which.
+        /// The token file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Not on standard input.
+    /// Standard input cannot be read.
     #[error("token from standard input")]
     StandardInput(#[source] io::Error),
-    /// It was not said.
+    /// No token was given.
     #[error(
         "a join token is needed (--token, --token-file, SHOAL_TOKEN, or `--token -` for standard input): print one \
          on a manager with `shoal cluster join-token {}`", .0.role()
@@ -75,10 +75,11 @@ pub enum TokenError {
 }
 
 impl TokenArgs {
-    /// The token that makes this host a `kind`: from `--token` or the environment, a file, or standard input (`-`).
+    /// Reads the token from a file, standard input (`-`), `--token` or the environment, and trims it. `kind`
+    /// selects the role in the error message.
     ///
     /// # Errors
-    /// When it is nowhere, or cannot be read where it was said to be.
+    /// Fails if no token was given or its source cannot be read.
     pub fn read(&self, kind: Kind) -> Result<String, TokenError> {
         let text = match (&self.token, &self.token_file) {
             (_, Some(path)) => std::fs::read_to_string(path).map_err(|source| TokenError::File {
@@ -99,10 +100,10 @@ impl TokenArgs {
     }
 }
 
-/// Reads `KEY=VALUE`.
+/// Parses a `KEY=VALUE` label.
 ///
 /// # Errors
-/// Says what a label looks like.
+/// Fails if the `=` is missing or the key is empty.
 pub fn parse_label(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
@@ -110,7 +111,7 @@ pub fn parse_label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// The labels as a map; a key given twice keeps its last value.
+/// Collects labels into a map. For a repeated key, the last value wins.
 #[must_use]
 pub fn label_map(labels: &[(String, String)]) -> BTreeMap<String, String> {
     labels.iter().cloned().collect()

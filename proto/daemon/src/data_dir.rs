@@ -1,4 +1,4 @@
-//! The daemon's folders on disk: made for nobody else to read, locked for one daemon, emptied when a membership ends.
+//! Creates, locks and wipes a daemon's data directories. They are accessible to their owner only.
 
 use std::fs::{self, File};
 use std::io;
@@ -9,23 +9,23 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::kind::Kind;
 
-/// A folder cannot be used.
+/// An error from accessing a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// The file system said no.
+    /// A file system operation failed.
     #[error("{path}: {source}{}", sandbox_hint(source))]
     Io {
-        /// Which.
+        /// The affected file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Another daemon runs on the same folder.
+    /// Another daemon of the same kind holds the lock.
     #[error("{path} is in use: another {} runs on this data directory", .kind.program())]
     InUse {
-        /// Its lock.
+        /// The lock file.
         path: PathBuf,
-        /// Which daemon.
+        /// The kind of daemon.
         kind: Kind,
     },
 }
@@ -40,7 +40,7 @@ fn sandbox_hint(error: &io::Error) -> &'static str {
 }
 
 impl DataDirError {
-    /// Says which file or folder it was about.
+    /// Returns a closure for `map_err` that attaches `path` to an I/O error.
     pub fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io {
             path: path.to_owned(),
@@ -49,22 +49,23 @@ impl DataDirError {
     }
 }
 
-/// Makes a folder, with those above it, for nobody else to read.
+/// Creates a directory and its missing parents with mode 0700.
 ///
 /// # Errors
-/// When the file system says no.
+/// Fails if a directory cannot be created.
 pub fn make_dir(path: &Path) -> Result<(), DataDirError> {
     let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
     made.map_err(DataDirError::at(path))
 }
 
-/// Deletes the contents of a directory and makes it private, creating it if necessary. The result is durable on return.
+/// Deletes the contents of a directory and makes it private, creating it if necessary. The result is durable
+/// on return.
 ///
-/// The directory itself stays, because it may be a mount point or a symbolic link to another disk. Mount points below
-/// it are emptied too, and `lost+found` is left to `fsck`. An interrupted call can be repeated.
+/// The directory itself stays, because it may be a mount point or a symbolic link to another disk. Mount
+/// points below it are emptied too, and `lost+found` is left to `fsck`. An interrupted call can be repeated.
 ///
 /// # Errors
-/// When an entry cannot be deleted.
+/// Fails if an entry cannot be deleted.
 pub fn wipe_dir(path: &Path) -> Result<(), DataDirError> {
     make_dir(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o700)).map_err(DataDirError::at(path))?;
@@ -95,7 +96,7 @@ fn delete_contents(dir: &Path) -> Result<(), DataDirError> {
 /// Makes the creation and deletion of a directory's entries durable. A missing directory is not an error.
 ///
 /// # Errors
-/// When the directory cannot be opened or synced.
+/// Fails if the directory cannot be opened or synced.
 pub fn sync_dir(path: &Path) -> Result<(), DataDirError> {
     match File::open(path).and_then(|dir| dir.sync_all()) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(DataDirError::at(path)(error)),
@@ -103,10 +104,11 @@ pub fn sync_dir(path: &Path) -> Result<(), DataDirError> {
     }
 }
 
-/// Makes sure that one daemon of a kind runs on this data directory, for as long as the file is held.
+/// Takes an exclusive lock, so that only one daemon of this kind uses the data directory. Dropping the
+/// returned file releases the lock.
 ///
 /// # Errors
-/// When another one does, or the file system says no.
+/// Fails if another daemon holds the lock or the lock file cannot be opened.
 pub fn lock(data_dir: &Path, kind: Kind) -> Result<File, DataDirError> {
     let path = data_dir.join(format!("{}.lock", kind.name()));
     let file = fs::OpenOptions::new()

@@ -44,7 +44,7 @@ impl Exposition {
         self.append(format_args!("{close} {value}\n"));
     }
 
-    /// The page.
+    /// Returns the finished page.
     #[must_use]
     pub fn into_text(self) -> String {
         self.text

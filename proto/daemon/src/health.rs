@@ -21,13 +21,13 @@ use crate::order::{DaemonState, Phase};
 
 /// Bucket bounds of every histogram, in seconds.
 const BUCKETS: [f64; 9] = [0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0];
-/// The recorder buffers histogram samples until a scrape or an upkeep.
+/// Interval for draining histogram samples, which the recorder otherwise buffers until the next scrape.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Computes labelled metrics for one scrape.
 type Collector = Arc<dyn Fn() -> BoxFuture<'static, String> + Send + Sync>;
 
-/// Process-wide, like the recorder of the `metrics` crate.
+/// The registered collector. It is process-wide, like the recorder of the `metrics` crate.
 static COLLECTOR: Mutex<Option<Collector>> = Mutex::new(None);
 
 /// Appends the output of `collect` to every scrape, until `until` completes.
@@ -42,20 +42,20 @@ pub async fn collect_until(
     slot().take_if(|current| Arc::ptr_eq(current, &collector));
 }
 
-/// The health port cannot be served.
+/// An error from starting the health and metrics server.
 #[derive(Debug, thiserror::Error)]
 pub enum HealthError {
-    /// Not loopback.
+    /// The health address is not a loopback address.
     #[error(
         "health and metrics are served on loopback only, not on {0}; --metrics-listen serves metrics on any address"
     )]
     NotLoopback(SocketAddr),
-    /// Taken, mostly.
+    /// The address cannot be bound, usually because it is in use.
     #[error("health and metrics cannot be served on {address}: {source}")]
     Bind {
-        /// Where.
+        /// The listen address.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -67,10 +67,10 @@ struct Shown {
     metrics: Option<PrometheusHandle>,
 }
 
-/// Serves until `stop`: health and metrics on `address`, and metrics alone on `public`.
+/// Serves health and metrics on `address`, and only metrics on `public`, until `stop` is cancelled.
 ///
 /// # Errors
-/// When `address` is not loopback, or an address is in use.
+/// Fails if `address` is not a loopback address or an address cannot be bound.
 pub async fn serve(
     kind: Kind,
     address: SocketAddr,
@@ -81,7 +81,8 @@ pub async fn serve(
     if !address.ip().is_loopback() {
         return Err(HealthError::NotLoopback(address));
     }
-    // A second recorder in one process (a test) is refused; its metrics go to the first.
+    // Installing a second recorder in one process fails, which happens in tests. The first recorder then
+    // receives all metrics.
     let metrics = PrometheusBuilder::new()
         .set_buckets(&BUCKETS)
         .and_then(PrometheusBuilder::install_recorder)
@@ -130,8 +131,12 @@ async fn healthz(State(shown): State<Shown>) -> (StatusCode, String) {
     page(shown.kind, &state)
 }
 
-/// 200 while the daemon does what it should, which includes waiting for an order; 503 while it comes up, which for an agent
-/// includes having no session, and while a manager has no quorum or a full disk; 410 when its membership has ended.
+/// Returns the status code and body for `/healthz`.
+///
+/// - 200: the daemon is running, or is waiting for `init` or `join`.
+/// - 503: the daemon is starting or locked, an agent has no session, or a manager has no quorum or a full
+///   disk.
+/// - 410: the node was removed from the cluster.
 fn page(kind: Kind, state: &DaemonState) -> (StatusCode, String) {
     let (code, word) = match (state.phase, kind) {
         (Phase::Running, Kind::Manager) if !state.problems.is_empty() => {

@@ -1,5 +1,5 @@
-//! The host's identity folder as a daemon uses it: its own credentials in it, and how it gets its first ones. Writes that
-//! folder and nothing else.
+//! A daemon's access to the host's identity directory: loads, saves and deletes its credentials, and obtains
+//! the first certificate on join. Writes no files outside that directory.
 
 use std::path::PathBuf;
 
@@ -13,48 +13,50 @@ use crate::args::HostArgs;
 use crate::kind::Kind;
 use crate::order::JoinOrder;
 
-/// The host's identity folder, bound to its machine.
+/// Stores one daemon's credentials in the host's identity directory.
 #[derive(Debug, Clone)]
 pub struct Home {
-    /// Which daemon lives here; its sibling uses the same folder.
+    /// The daemon that uses this store. The host's other daemon shares the directory.
     pub kind: Kind,
-    /// The folder.
+    /// The identity directory.
     pub folder: Folder,
-    /// The machine.
+    /// Digest of the host's machine-id, which binds the identity to this machine.
     pub machine: Option<Digest>,
-    /// What the host is called.
+    /// The name that the node joins with.
     pub hostname: String,
-    /// Where the host's other daemon vouches for this one, when it keeps its key under lock.
+    /// Local socket of the host's other daemon. A join goes through this socket if autolock keeps that
+    /// daemon's key out of the directory.
     pub sibling_socket: Option<PathBuf>,
 }
 
-/// There is no identity, or none that can be used.
+/// An error from loading, saving or obtaining an identity.
 #[derive(Debug, thiserror::Error)]
 pub enum HomeError {
-    /// On disk.
+    /// The identity directory cannot be read or written.
     #[error(transparent)]
     Folder(#[from] FolderError),
-    /// The manager's answer.
+    /// The certificate request failed.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// Nobody can vouch for this host.
+    /// The host's manager is locked or stopped, so it cannot authenticate the host.
     #[error(
         "this host's manager is locked or does not run: start it, run `shoal-manager unlock`, and join again"
     )]
     Locked,
 }
 
-/// A daemon's identity, and where its managers are.
+/// A daemon's credentials and cluster membership.
 #[derive(Debug)]
 pub struct Member {
-    /// Certificate and key.
+    /// The certificate, private key and trusted roots.
     pub credentials: Credentials,
-    /// Which cluster and node, and host:port of the managers.
+    /// The cluster id, node id and manager addresses.
     pub membership: Membership,
 }
 
 impl Home {
-    /// The identity folder of this host, bound to the machine whose id is in its file.
+    /// Creates the store for this host. Reads the machine-id, and the system hostname unless `host` overrides
+    /// it.
     #[must_use]
     pub fn new(kind: Kind, host: &HostArgs) -> Self {
         let hostname = host.hostname.clone().unwrap_or_else(|| {
@@ -73,18 +75,19 @@ impl Home {
         }
     }
 
-    /// The daemon's membership and credentials, if it has them.
+    /// Loads the daemon's membership and credentials. Returns `None` if it has not joined a cluster.
     ///
     /// # Errors
-    /// When they are there and cannot be used.
+    /// Fails if the files exist but cannot be used.
     pub fn load(&self) -> Result<Option<Member>, HomeError> {
         self.load_with(Vec::new())
     }
 
-    /// The same, where the key may have been kept under lock.
+    /// Like `load`, but first looks for the private key in `keys`. Used with autolock, which stores the key
+    /// elsewhere.
     ///
     /// # Errors
-    /// As [`Home::load`].
+    /// Same as [`Home::load`].
     pub fn load_with(&self, keys: Vec<PrivateKey>) -> Result<Option<Member>, HomeError> {
         let Some(membership) = self.folder.membership(self.machine)? else {
             return Ok(None);
@@ -96,11 +99,14 @@ impl Home {
         }))
     }
 
-    /// Gets the daemon's certificate from the manager that the order names, and writes it. Where the host's other daemon is
-    /// a member already, it vouches: both are one node. Also gives what is to be shown to the operator.
+    /// Requests a certificate from the manager at the given address and saves it. Also returns warnings for
+    /// the operator.
+    ///
+    /// If the host's other daemon is already a member, its credentials authenticate the request, and both
+    /// daemons share one node id.
     ///
     /// # Errors
-    /// When the manager is refused or refuses, or the file system says no.
+    /// Fails if the manager cannot be verified or rejects the request, or the identity cannot be written.
     pub async fn join(
         &self,
         order: &JoinOrder,
@@ -149,23 +155,23 @@ impl Home {
         Ok(join(&order.address, &order.token, role, applicant, sibling.as_ref()).await?)
     }
 
-    /// Writes the daemon's identity.
+    /// Saves the daemon's credentials and the manager addresses.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if a file cannot be written.
     pub fn keep(&self, credentials: &Credentials, managers: &[String]) -> Result<(), HomeError> {
         Ok(self.folder.write_identity(credentials, self.machine, managers)?)
     }
 
-    /// Forgets the daemon's identity; its sibling's stays.
+    /// Deletes the daemon's credentials. Those of the host's other daemon are kept.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if a file cannot be deleted or written.
     pub fn forget(&self) -> Result<(), HomeError> {
         Ok(self.folder.forget(self.kind.role())?)
     }
 
-    /// The membership that these credentials stand for.
+    /// Builds the membership record for `credentials`.
     #[must_use]
     pub fn membership(&self, credentials: &Credentials, managers: Vec<String>) -> Membership {
         let identity = credentials.identity();

@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
-/// Whether standard error is connected to the journal.
+/// Returns whether standard error is connected to the journal.
 pub(crate) fn is_stderr() -> bool {
     std::env::var("JOURNAL_STREAM").is_ok_and(|stream| is_stream(&stream, io::stderr()))
 }

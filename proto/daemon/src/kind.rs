@@ -1,8 +1,9 @@
-//! Which of our daemons this is: the only thing that the rest of this crate asks about the program it is part of.
+//! Identifies the daemon that this crate runs in. All differences between the agent and the manager in this
+//! crate depend on this value.
 
 use shoal_proto::identity::Role;
 
-/// A daemon of ours.
+/// One of the two Shoal daemons.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// `shoal-agent`.
@@ -12,7 +13,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// In one word, as `status` shows it.
+    /// Returns the short name that `status` prints.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -21,7 +22,7 @@ impl Kind {
         }
     }
 
-    /// What the program is called.
+    /// Returns the name of the executable.
     #[must_use]
     pub const fn program(self) -> &'static str {
         match self {
@@ -30,7 +31,7 @@ impl Kind {
         }
     }
 
-    /// The role of its certificate, and of the join token that gets it one.
+    /// Returns the role of the daemon's certificate and join token.
     #[must_use]
     pub const fn role(self) -> Role {
         match self {
@@ -39,7 +40,7 @@ impl Kind {
         }
     }
 
-    /// The other daemon of a host.
+    /// Returns the other daemon on the same host.
     #[must_use]
     pub const fn sibling(self) -> Self {
         match self {

@@ -1,6 +1,7 @@
-//! The daemon's end of its own socket: takes the operator's orders and hands them to whoever runs the daemon.
+//! gRPC server for the daemon's local Unix socket.
 //!
-//! Carries nothing out itself: an order goes into a channel with a place for its answer.
+//! Handlers parse each request into a command, send it to the daemon's main loop through a channel, and wait
+//! for the result.
 
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::identity::{JoinToken, Membership, with_port};
@@ -16,10 +17,10 @@ use crate::order::{
     ReconnectOrder, RecoverOrder, RestoreOrder,
 };
 
-/// Orders that wait while one is carried out.
+/// Number of commands that can be queued while one is running.
 const ORDERS_MAX: usize = 4;
 
-/// Serves `shoal.v1.Local`.
+/// Implements the `shoal.v1.Local` service.
 #[derive(Debug, Clone)]
 pub struct LocalService {
     kind: Kind,
@@ -27,18 +28,18 @@ pub struct LocalService {
     state: watch::Receiver<DaemonState>,
 }
 
-/// The orders' other end.
+/// The receiving end of the command queue.
 pub type Orders = mpsc::Receiver<Order>;
 
 impl LocalService {
-    /// The service and the orders that it takes.
+    /// Creates the service and the receiver for its commands.
     #[must_use]
     pub fn new(kind: Kind, state: watch::Receiver<DaemonState>) -> (Self, Orders) {
         let (orders, taken) = mpsc::channel(ORDERS_MAX);
         (Self { kind, orders, state }, taken)
     }
 
-    /// For tonic.
+    /// Wraps the service in a tonic server.
     #[must_use]
     pub fn into_server(self) -> LocalServer<Self> {
         // A restore sends a whole snapshot in one message. Only root can reach this socket.

@@ -1,5 +1,5 @@
-//! The other end of a daemon's own socket: what the commands `init`, `join`, `leave` and `status` say to the daemon that
-//! runs on this host.
+//! gRPC client for a daemon's local Unix socket, used by subcommands such as `init`, `join`, `leave` and
+//! `status`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,24 +20,24 @@ use crate::order::{LeaveOrder, Phase, RecoverOrder, RestoreOrder};
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A daemon on this host.
+/// A connection to a daemon on this host.
 #[derive(Debug, Clone)]
 pub struct DaemonClient(LocalClient<Channel>);
 
-/// No daemon took the order, or it said no.
+/// An error from a request to a local daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// Nobody listens.
+    /// No daemon is listening on the socket.
     #[error(
         "no {program} runs here ({} does not answer): start it with `systemctl start {program}`, or `{program} run`",
         .path.display(), program = .kind.program()
     )]
     Absent {
-        /// Which daemon.
+        /// The expected daemon.
         kind: Kind,
-        /// The socket.
+        /// The socket path.
         path: PathBuf,
-        /// What the dialler said.
+        /// The connection error.
         source: DialError,
     },
     /// The daemon closed the connection without a response.
@@ -45,7 +45,7 @@ pub enum CallError {
         "the daemon exited before it responded: start it with `systemctl start shoal-agent` or `systemctl start shoal-manager`, and try again"
     )]
     Exited,
-    /// The daemon's own words, which are made for operators.
+    /// The daemon rejected the request. The status message is meant for operators.
     #[error("{}", .0.message())]
     Refused(Box<Status>),
     /// The daemon accepted the request, but has not connected to its cluster in time.
@@ -54,9 +54,9 @@ pub enum CallError {
         program = .kind.program()
     )]
     NotRunning {
-        /// Which daemon.
+        /// The daemon that timed out.
         kind: Kind,
-        /// Its last status.
+        /// Its last status message.
         message: String,
     },
 }
@@ -74,7 +74,7 @@ impl From<wire::JoinResponse> for Done {
 
 impl From<Status> for CallError {
     fn from(status: Status) -> Self {
-        // Only an error of the transport has a source.
+        // Only transport errors have a source.
         if std::error::Error::source(&status).is_some() {
             return Self::Exited;
         }
@@ -82,70 +82,70 @@ impl From<Status> for CallError {
     }
 }
 
-/// Where an init or a join led.
+/// The result of an init, join or reconnect request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Done {
-    /// The cluster's id.
+    /// The cluster id.
     pub cluster: String,
-    /// The node's id.
+    /// The node id.
     pub node: String,
-    /// Whether it was so before.
+    /// Whether the daemon was already a member of this cluster.
     pub already: bool,
-    /// To show.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
-/// What a join needs.
+/// Options for joining a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct JoinWish {
-    /// Of a manager; the port may be left out.
+    /// Address of a manager. The port is optional.
     pub address: String,
-    /// The token, whole.
+    /// The complete join token.
     pub token: String,
-    /// Of this node.
+    /// Labels for this node.
     pub labels: BTreeMap<String, String>,
-    /// Address or interface; empty: found out.
+    /// The address or interface to advertise. Detected if empty.
     pub advertise: String,
-    /// Give up another membership.
+    /// Whether to discard an existing membership first.
     pub reset: bool,
 }
 
-/// What an init needs.
+/// Options for creating a cluster.
 #[derive(Debug, Clone, Default)]
 pub struct InitWish {
-    /// Managers that must not answer.
+    /// Addresses of managers that may already have a cluster. Init fails if one of them responds.
     pub peers: Vec<String>,
-    /// Of this node.
+    /// Labels for this node.
     pub labels: BTreeMap<String, String>,
-    /// Address or interface; empty: found out.
+    /// The address or interface to advertise. Detected if empty.
     pub advertise: String,
-    /// Found a cluster although this host belonged to one once.
+    /// Whether to create a cluster even though this host previously belonged to one.
     pub reset: bool,
-    /// Rules of the cluster.
+    /// The initial cluster settings.
     pub spec: ClusterSpec,
 }
 
-/// What a daemon said of itself.
+/// The status that a daemon reports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DaemonStatus {
     /// `agent` or `manager`.
     pub daemon: String,
     /// `waiting`, `locked`, `joining`, `running` or `removed`.
     pub state: String,
-    /// Empty while waiting.
+    /// The cluster id. Empty in the `waiting` state.
     pub cluster: String,
-    /// Empty while waiting.
+    /// The node id. Empty in the `waiting` state.
     pub node: String,
-    /// What is awaited or wrong.
+    /// The current error, or the event that the daemon is waiting for.
     pub message: String,
-    /// host:port of the managers it knows.
+    /// Addresses (host:port) of the known managers.
     pub managers: Vec<String>,
-    /// What is not as it should be on its host.
+    /// Problems detected on the host.
     pub problems: Vec<String>,
 }
 
 impl fmt::Display for DaemonStatus {
-    /// A line for each thing that is known.
+    /// Writes one line for each non-empty value.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.daemon, self.state)?;
         let facts = [
@@ -165,10 +165,10 @@ impl fmt::Display for DaemonStatus {
 }
 
 impl DaemonClient {
-    /// Connects.
+    /// Connects to the daemon on `socket`.
     ///
     /// # Errors
-    /// When no daemon listens there.
+    /// Fails if no daemon is listening.
     pub async fn connect(kind: Kind, socket: &Path) -> Result<Self, CallError> {
         let channel = dial_local(socket).await.map_err(|source| CallError::Absent {
             kind,
@@ -178,10 +178,10 @@ impl DaemonClient {
         Ok(Self(LocalClient::new(channel)))
     }
 
-    /// Founds a cluster.
+    /// Creates a new cluster.
     ///
     /// # Errors
-    /// The daemon's refusal, in words for operators.
+    /// Fails if the daemon rejects the request or exits.
     pub async fn init(&mut self, wish: InitWish) -> Result<Done, CallError> {
         let request = wire::InitRequest {
             peers: wish.peers,
@@ -202,7 +202,7 @@ impl DaemonClient {
     /// Joins a cluster.
     ///
     /// # Errors
-    /// The daemon's refusal, in words for operators.
+    /// Fails if the daemon rejects the request or exits.
     pub async fn join(&mut self, wish: JoinWish) -> Result<Done, CallError> {
         let request = wire::JoinRequest {
             address: wish.address,
@@ -217,16 +217,16 @@ impl DaemonClient {
     /// Points the agent at another manager of its cluster.
     ///
     /// # Errors
-    /// When the agent or the manager refuses.
+    /// Fails if the agent or the manager rejects the request.
     pub async fn reconnect(&mut self, address: String, token: String) -> Result<Done, CallError> {
         let request = wire::ReconnectRequest { address, token };
         Ok(self.0.reconnect(request).await?.into_inner().into())
     }
 
-    /// Hands a backup to the manager, which writes it and then starts.
+    /// Sends a backup to the manager, which writes it to disk and then starts.
     ///
     /// # Errors
-    /// When the manager refuses or cannot write.
+    /// Fails if the manager rejects the backup or cannot write it.
     pub async fn restore(&mut self, order: RestoreOrder) -> Result<wire::RestoreResponse, CallError> {
         let request = wire::RestoreRequest {
             snapshot: order.snapshot,
@@ -237,14 +237,15 @@ impl DaemonClient {
         Ok(self.0.restore(request).await?.into_inner())
     }
 
-    /// Waits until the daemon on `socket` takes part in its cluster.
+    /// Polls the daemon on `socket` until it is running as a cluster member.
     ///
     /// # Errors
-    /// When it does not within a minute.
+    /// Times out after one minute.
     pub async fn wait_until_running(kind: Kind, socket: &Path) -> Result<(), CallError> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            // A manager serves its socket with another server once it has started.
+            // Reconnect for each poll, because a manager replaces the server on its socket once it has
+            // started.
             let status = async { Self::connect(kind, socket).await?.status().await };
             let message = match timeout_at(deadline, status).await {
                 Ok(Ok(status)) if status.state == Phase::Running.as_str() => return Ok(()),
@@ -259,39 +260,39 @@ impl DaemonClient {
         }
     }
 
-    /// Leaves. Answers what of the cluster is left on this host.
+    /// Leaves the cluster. Returns descriptions of the cluster resources that remain on this host.
     ///
     /// # Errors
-    /// The daemon's refusal, in words for operators.
+    /// Fails if the daemon rejects the request or exits.
     pub async fn leave(&mut self, how: LeaveOrder) -> Result<Vec<String>, CallError> {
         let force = how == LeaveOrder::Forced;
         let answer = self.0.leave(wire::LeaveRequest { force }).await?;
         Ok(answer.into_inner().left)
     }
 
-    /// Lets a locked manager start.
+    /// Unlocks a locked manager so that it can start.
     ///
     /// # Errors
-    /// The daemon's refusal, in words for operators.
+    /// Fails if the daemon rejects the request or exits.
     pub async fn unlock(&mut self, key: String) -> Result<(), CallError> {
         self.0.unlock(wire::UnlockRequest { key }).await?;
         Ok(())
     }
 
-    /// Lets a manager go on alone.
+    /// Recovers from a loss of quorum by making this manager the only one.
     ///
     /// # Errors
-    /// The daemon's refusal, in words for operators.
+    /// Fails if the daemon rejects the request or exits.
     pub async fn recover(&mut self, how: RecoverOrder) -> Result<(), CallError> {
         let force = how == RecoverOrder::Forced;
         self.0.recover(wire::RecoverRequest { force }).await?;
         Ok(())
     }
 
-    /// Asks what it is.
+    /// Returns the daemon's status.
     ///
     /// # Errors
-    /// When it stops meanwhile.
+    /// Fails if the daemon exits during the request.
     pub async fn status(&mut self) -> Result<DaemonStatus, CallError> {
         let answer = self.0.status(wire::LocalStatusRequest {}).await?.into_inner();
         Ok(DaemonStatus {

@@ -1,5 +1,10 @@
-//! Several streams, each in order by time, as one in that order. While new items come, nobody waits long for a stream
-//! that has nothing to say.
+//! Merges streams that are sorted by timestamp into one sorted stream. Used to interleave the logs of tasks
+//! and of nodes.
+//!
+//! A strict merge needs the next item of every stream, so one idle stream would block the others. Each stream
+//! therefore starts in the backlog stage, in which the merge waits for it. If it delays other items for
+//! longer than the timeout, it moves to the live stage for good. The merge does not wait for live streams, so
+//! their items are ordered on a best-effort basis.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,25 +13,26 @@ use futures::stream::{BoxStream, FuturesUnordered, StreamFuture};
 use futures::{FutureExt, StreamExt};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Items with their times.
+/// A stream of items with their timestamps.
 pub type Timed<T> = BoxStream<'static, (u64, T)>;
 
-/// What is new is held back so long, so that what others say of the same moment can go before it.
+/// Delay before emitting a live item, so that slightly older items from other streams can be sorted before
+/// it.
 const GATHER: Duration = Duration::from_millis(20);
 
-/// The streams, and the next item of each as far as it is known.
+/// A merge of timestamped streams that buffers at most one item per stream.
 pub struct Merge<T> {
-    /// They tell what there is already: the next item is waited for.
+    /// Streams that are still sending their backlog. The merge waits for their next item.
     telling: Waiting<T>,
-    /// They had nothing more to tell at some moment: what is new comes when it comes, and is not waited for.
+    /// Streams that have been idle once. The merge does not wait for them.
     told: Waiting<T>,
-    /// By time; at the same time the one that came first.
+    /// The buffered items, ordered by timestamp and then by arrival.
     heads: BTreeMap<(u64, u64), Head<T>>,
     heard: u64,
     patience: Option<Duration>,
-    /// When the patience with those that tell is over.
+    /// Deadline for the backlog streams to produce their next item.
     until: Option<Instant>,
-    /// When the last item was passed on.
+    /// When the last item was emitted.
     passed_on: Instant,
 }
 
@@ -45,8 +51,10 @@ struct Head<T> {
 }
 
 impl<T> Merge<T> {
-    /// Of no streams. With a patience, a stream that is silent for longer counts as one that has told all it had;
-    /// without, each is waited for until it ends.
+    /// Creates an empty merge.
+    ///
+    /// With a timeout, a stream that is idle for longer is considered to have finished its backlog. With
+    /// `None`, the merge waits for every stream until it ends.
     #[must_use]
     pub fn new(patience: Option<Duration>) -> Self {
         Self {
@@ -60,12 +68,13 @@ impl<T> Merge<T> {
         }
     }
 
-    /// Another stream.
+    /// Adds a stream.
     pub fn add(&mut self, stream: Timed<T>) {
         self.wait_for(stream, Stage::Telling);
     }
 
-    /// The earliest item that is known; none when all streams have ended. Loses nothing when it is given up.
+    /// Returns the earliest available item, or `None` when all streams have ended. This method is cancel
+    /// safe.
     pub async fn next(&mut self) -> Option<T> {
         loop {
             while let Some(Some(said)) = self.told.next().now_or_never() {
@@ -79,7 +88,8 @@ impl<T> Merge<T> {
                 Some(said) = self.telling.next() => self.hear(said, Stage::Telling),
                 Some(said) = self.told.next() => {
                     self.hear(said, Stage::Told);
-                    // Whoever is busy is not held up for each item.
+                    // Skip the delay if an item was just emitted, so that a busy stream is not slowed down on
+                    // every item.
                     if !self.told.is_empty() && self.passed_on.elapsed() > GATHER {
                         sleep(GATHER).await;
                     }
@@ -111,7 +121,8 @@ impl<T> Merge<T> {
         }
     }
 
-    /// Only what holds up others tries the patience.
+    /// Returns the deadline for the backlog streams. The timer runs only while they are delaying a buffered
+    /// item.
     fn patience_ends(&mut self) -> Option<Instant> {
         let patience = self.patience.filter(|_| !self.heads.is_empty())?;
         Some(*self.until.get_or_insert_with(|| Instant::now() + patience))
@@ -133,7 +144,7 @@ mod tests {
 
     use super::{Merge, Timed};
 
-    /// Longer than any test: whoever waits for it does not end.
+    /// A timeout that never expires during a test.
     const LONG: Duration = Duration::from_secs(3_600);
     const SOON: Duration = Duration::from_secs(60);
 
@@ -179,7 +190,7 @@ mod tests {
                 assert_eq!(merge.next().await, Some(*time));
             }
         };
-        // A wait for each would take a thousand seconds.
+        // Waiting for the timeout on every item would take 1,000 seconds.
         tokio::time::timeout(SOON, heard).await.expect("all of them");
     }
 
@@ -188,7 +199,7 @@ mod tests {
         let mut merge = Merge::new(Some(Duration::from_millis(1)));
         let slowly = |first: u64| {
             let all = stream::iter((0..5_000).map(move |n| 2 * n + first));
-            // Never more than one is there at once.
+            // Yield, so that at most one item is ready at a time.
             all.then(|time| async move {
                 tokio::task::yield_now().await;
                 (time, time)

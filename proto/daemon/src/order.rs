@@ -1,4 +1,5 @@
-//! What an operator on this host can order the daemon to do, and what the daemon says of itself. Values only.
+//! Commands that a daemon accepts on its local socket, their results, and the state that the daemon
+//! publishes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,37 +11,38 @@ use shoal_proto::unlock_key::UnlockKey;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-/// What this daemon is doing, for `status` and the health page.
+/// The daemon's current state, as reported by `status` and `/healthz`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DaemonState {
-    /// In one word.
+    /// The lifecycle phase.
     pub phase: Phase,
-    /// Which cluster and node; none while waiting.
+    /// The cluster and node. `None` in the waiting phase.
     pub membership: Option<Membership>,
-    /// What is awaited or wrong.
+    /// The current error, or the event that the daemon is waiting for.
     pub message: String,
-    /// What is not as it should be on this host while it is a member.
+    /// Problems detected on this host while it is a member.
     pub problems: Vec<String>,
 }
 
-/// What this daemon is doing, in one word.
+/// The lifecycle phase of a daemon.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// No identity: an order is awaited.
+    /// The daemon has no identity and is waiting for a command such as `init` or `join`.
     #[default]
     Waiting,
-    /// A manager that waits for the unlock key.
+    /// The manager is waiting for the unlock key.
     Locked,
-    /// Founding, joining, or coming back; an agent also while no manager has its session.
+    /// The daemon is creating, joining or rejoining a cluster. An agent is also in this phase while it has no
+    /// session.
     Joining,
-    /// A member.
+    /// The daemon is an active cluster member.
     Running,
-    /// The membership has ended.
+    /// The node is no longer a member of the cluster.
     Removed,
 }
 
 impl Phase {
-    /// As `status` shows it.
+    /// Returns the name that `status` prints.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -53,18 +55,18 @@ impl Phase {
     }
 }
 
-/// An order, with the place for its answer.
+/// An operator's command, with the channel for its result.
 #[derive(Debug)]
 pub enum Order {
-    /// Found a cluster.
+    /// Create a new cluster.
     Init(InitOrder, Answer<Outcome>),
-    /// Join one.
+    /// Join an existing cluster.
     Join(JoinOrder, Answer<Outcome>),
-    /// Leave it. The answer tells what of the cluster is left on this host.
+    /// Leave the cluster. The result lists the cluster resources that remain on this host.
     Leave(LeaveOrder, Answer<Vec<String>>),
-    /// Start with this key.
+    /// Unlock the manager with this key.
     Unlock(UnlockKey, Answer<()>),
-    /// Go on without the other managers.
+    /// Recover from a loss of quorum by continuing without the other managers.
     Recover(RecoverOrder, Answer<()>),
     /// Start a cluster from a backup.
     Restore(RestoreOrder, Answer<Restored>),
@@ -73,7 +75,7 @@ pub enum Order {
 }
 
 impl Order {
-    /// Answers that it is not carried out, and why.
+    /// Rejects the command with the given error message.
     pub fn refuse(self, words: &str) {
         match self {
             Self::Init(_, answer) | Self::Join(_, answer) | Self::Reconnect(_, answer) => {
@@ -86,16 +88,16 @@ impl Order {
     }
 }
 
-/// Go on without the other managers.
+/// Selects whether a quorum recovery is carried out or only described.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecoverOrder {
-    /// Refuse, and say what would happen.
+    /// Reject the command with a description of its consequences.
     Ask,
-    /// Do it.
+    /// Carry out the recovery.
     Forced,
 }
 
-/// Start a cluster from a backup.
+/// Parameters for starting a cluster from a backup.
 pub struct RestoreOrder {
     /// The snapshot in the backup.
     pub snapshot: Vec<u8>,
@@ -103,7 +105,7 @@ pub struct RestoreOrder {
     pub backup_at: Timestamp,
     /// The address or interface to advertise.
     pub advertise: Option<String>,
-    /// Check everything and write nothing.
+    /// Whether to validate the backup without writing to disk.
     pub dry_run: bool,
 }
 
@@ -117,7 +119,7 @@ impl fmt::Debug for RestoreOrder {
 /// The result of a restore.
 #[derive(Debug)]
 pub struct Restored {
-    /// host:port of the restored manager.
+    /// Address (host:port) of the restored manager.
     pub address: String,
     /// The worker token, with which agents reconnect.
     pub token: JoinToken,
@@ -125,95 +127,95 @@ pub struct Restored {
     pub warnings: Vec<String>,
 }
 
-/// Point an agent at another manager of its cluster.
+/// Parameters for pointing an agent at another manager of its cluster.
 #[derive(Debug)]
 pub struct ReconnectOrder {
-    /// host:port of the manager.
+    /// Address (host:port) of the manager.
     pub address: String,
     /// A worker token, which also identifies the manager's CA.
     pub token: JoinToken,
 }
 
-/// Where an order's answer goes.
+/// The channel for a command's result.
 pub type Answer<T> = oneshot::Sender<Result<T, Status>>;
 
-/// Found a cluster.
+/// Parameters for creating a cluster.
 #[derive(Debug, Clone)]
 pub struct InitOrder {
-    /// Managers that must not answer.
+    /// Addresses of managers that may already have a cluster. Init fails if one of them responds.
     pub peers: Vec<String>,
-    /// Labels of this node.
+    /// Labels for this node.
     pub labels: BTreeMap<String, String>,
-    /// Address or interface.
+    /// The address or interface to advertise.
     pub advertise: Option<String>,
-    /// What to do about an ended membership.
+    /// How to handle a previous membership.
     pub former: FormerMembership,
-    /// Rules of the cluster.
+    /// The initial cluster settings.
     pub spec: ClusterSpec,
 }
 
-/// Join a cluster.
+/// Parameters for joining a cluster.
 #[derive(Debug, Clone)]
 pub struct JoinOrder {
-    /// host:port of a manager.
+    /// Address (host:port) of a manager.
     pub address: String,
-    /// The token.
+    /// The join token.
     pub token: JoinToken,
-    /// Labels of this node.
+    /// Labels for this node.
     pub labels: BTreeMap<String, String>,
-    /// Address or interface.
+    /// The address or interface to advertise.
     pub advertise: Option<String>,
-    /// What to do about another membership.
+    /// How to handle a membership in another cluster.
     pub former: FormerMembership,
 }
 
-/// What to do about a membership that is or was.
+/// How `init` and `join` handle a current or previous membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FormerMembership {
-    /// It stands in the way.
+    /// Keep it, and reject a command that conflicts with it.
     Keep,
-    /// It goes: `--reset`.
+    /// Discard it (`--reset`).
     GiveUp,
 }
 
-/// Leave.
+/// Selects whether leaving the cluster may fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaveOrder {
-    /// Only if the managers agree, and what belongs to the cluster is gone from this host.
+    /// Leave only if the managers agree and the cluster's resources have been removed from this host.
     Orderly,
-    /// In any case.
+    /// Leave unconditionally.
     Forced,
 }
 
-/// Where an init or a join led.
+/// The result of an init, join or reconnect command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outcome {
-    /// Cluster and node.
+    /// The resulting cluster and node.
     pub membership: Membership,
-    /// Whether it was so before.
+    /// Whether the membership already existed.
     pub before: Before,
-    /// For the operator.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
-/// Whether an order changed anything.
+/// Whether a command changed the daemon's membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Before {
-    /// It was so already.
+    /// The daemon was already a member.
     Already,
-    /// It is new.
+    /// The command created the membership.
     New,
 }
 
-/// Answers an order.
+/// Sends the result of a command.
 pub fn answer_with<T>(answer: Answer<T>, with: Result<T, Status>) {
-    // Whoever asked may have gone; the order was carried out all the same.
+    // The client may have disconnected. The command has taken effect regardless.
     if answer.send(with).is_err() {
         tracing::debug!("nobody waits for the answer any more");
     }
 }
 
-/// Answers that an order is not carried out, and why.
+/// Rejects a command with `FAILED_PRECONDITION` and the given message.
 pub fn refuse<T>(answer: Answer<T>, words: &str) {
     answer_with(answer, Err(Status::failed_precondition(words)));
 }

@@ -1,4 +1,4 @@
-//! How a daemon's program begins and ends: its log, the signals that stop it, the word to systemd, its exit code.
+//! Process setup and shutdown for both daemons: logging, signal handling, systemd readiness and exit codes.
 
 use std::fmt::Display;
 use std::process::ExitCode;
@@ -9,23 +9,23 @@ use tracing_subscriber::EnvFilter;
 use crate::journal::{self, WithPriority};
 use crate::kind::Kind;
 
-/// The membership has ended: the unit does not start the daemon again.
+/// Exit code after the node was removed from the cluster. The systemd unit does not restart on it.
 const EXIT_REMOVED: u8 = 77;
-/// What lies on disk needs a person: the unit does not start the daemon again.
+/// Exit code when the data on disk needs manual repair. The systemd unit does not restart on it.
 const EXIT_NEEDS_A_PERSON: u8 = 78;
 
-/// How a daemon ends that did not fail.
+/// The reason for a daemon's exit without an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// It was told to stop.
+    /// The daemon received a stop request.
     Stopped,
-    /// Its membership was ended by others: starting it again changes nothing.
+    /// The node was removed from the cluster, so a restart would not help.
     Removed,
 }
 
-/// Why a daemon cannot go on.
+/// An error that terminates a daemon.
 pub trait Fatal: Display {
-    /// True when what is on disk needs a person: starting again does not help.
+    /// Returns whether the data on disk needs manual repair, in which case a restart would not help.
     fn needs_a_person(&self) -> bool;
 }
 
@@ -37,7 +37,7 @@ pub fn log_to_stderr(usual: &str) {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(false)
-        // Who reads the log may end before us, and the word about that would end us, too.
+        // The log reader may exit first. Reporting the failed write to standard error would then panic.
         .log_internal_errors(false);
     if journal::is_stderr() {
         journal::log_panics();
@@ -49,7 +49,7 @@ pub fn log_to_stderr(usual: &str) {
     }
 }
 
-/// Cancelled, with these words in the log, when the program is told to stop.
+/// Returns a token that is cancelled on SIGTERM or SIGINT, after logging the given message.
 #[must_use]
 pub fn stopped_by_signal(words: &'static str) -> CancellationToken {
     let stop = CancellationToken::new();
@@ -68,15 +68,15 @@ async fn stop_on_signal(stop: CancellationToken, words: &'static str) {
     stop.cancel();
 }
 
-/// Tells systemd that the daemon takes orders.
+/// Notifies systemd that the daemon is ready to accept commands.
 pub fn notify_ready() {
-    // Without systemd there is nobody to tell.
+    // Not fatal, because the daemon also runs without systemd.
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::debug!(%error, "systemd was not told");
     }
 }
 
-/// Turns the end into an exit code that the unit understands.
+/// Logs a fatal error, if any, and returns the exit code for the systemd unit.
 pub fn exit_code(kind: Kind, ended: Result<Exit, impl Fatal>) -> ExitCode {
     match ended {
         Ok(Exit::Stopped) => ExitCode::SUCCESS,
@@ -92,7 +92,7 @@ pub fn exit_code(kind: Kind, ended: Result<Exit, impl Fatal>) -> ExitCode {
     }
 }
 
-/// Shows what an order warned of.
+/// Prints warnings to standard error.
 pub fn warn(warnings: &[String]) {
     for warning in warnings {
         eprintln!("warning: {warning}");

@@ -1,5 +1,5 @@
-//! Where the host itself sends packets: the cluster's networks are kept apart from that. Reads the kernel's main table and
-//! lists of resolvers as text, and changes nothing.
+//! Finds the IPv4 ranges that the host already uses, so that cluster networks do not overlap them. Parses the
+//! kernel's main routing table and `resolv.conf`.
 
 use std::net::Ipv4Addr;
 
@@ -9,8 +9,11 @@ use shoal_proto::subnet::Subnet;
 
 const TABLE: &str = "/proc/net/route";
 
-/// The host's routes but for the one to everywhere and those of this cluster, and its resolvers, which may lie behind the
-/// one to everywhere; widest first, and each covers what none before it does.
+/// Returns the host's routes and a /32 for each resolver, which may be reachable only through the default
+/// route.
+///
+/// Omits the default route and the routes of Shoal's own devices. The result is sorted widest first, and
+/// omits subnets that an earlier one covers.
 #[must_use]
 pub fn of_host(resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
     match std::fs::read_to_string(TABLE) {
@@ -22,7 +25,7 @@ pub fn of_host(resolvers: &[Ipv4Addr]) -> Vec<Subnet> {
     }
 }
 
-/// The resolvers in the text of a `resolv.conf` that are elsewhere.
+/// Returns the distinct non-local IPv4 name servers in the text of a `resolv.conf`.
 #[must_use]
 pub fn resolvers(text: &str) -> Vec<Ipv4Addr> {
     let named = text.lines().filter_map(|line| {
@@ -33,7 +36,7 @@ pub fn resolvers(text: &str) -> Vec<Ipv4Addr> {
             .and(words.next())?;
         address.parse::<Ipv4Addr>().ok()
     });
-    // Nowhere is this host, too.
+    // 0.0.0.0 also refers to the local host.
     let elsewhere = named.filter(|address| !address.is_loopback() && !address.is_unspecified());
     let mut found = Vec::new();
     elsewhere.for_each(|address| {
@@ -66,23 +69,25 @@ fn route(line: Line<'_>) -> Option<Subnet> {
     Subnet::new(line.to, prefix).ok()
 }
 
-/// A line of `/proc/net/route`, which each network namespace has of its own.
+/// An entry of `/proc/net/route`. Each network namespace has its own table.
 #[derive(Debug, Clone, Copy)]
 pub struct Line<'a> {
-    /// Through which.
+    /// The outgoing interface.
     pub device: &'a str,
-    /// First address.
+    /// The destination network address.
     pub to: Ipv4Addr,
-    /// Zero: none.
+    /// The next hop, or 0.0.0.0 if there is none.
     pub gateway: Ipv4Addr,
-    /// The least is taken.
+    /// The route's priority. The lowest metric wins.
     pub metric: u32,
-    /// Zero leads everywhere.
+    /// The destination netmask. 0.0.0.0 for a default route.
     pub mask: Ipv4Addr,
 }
 
-/// The lines of such a file but for its head: device, destination, gateway, flags, two counts, metric, mask. Addresses are
-/// numbers as their bytes lie in memory.
+/// Parses the text of `/proc/net/route`, skipping the header and malformed lines.
+///
+/// The columns are interface, destination, gateway, flags, two counters, metric and mask. Addresses are
+/// hexadecimal numbers in native byte order.
 pub fn lines(text: &str) -> impl Iterator<Item = Line<'_>> {
     text.lines().skip(1).filter_map(|line| {
         let mut words = line.split_ascii_whitespace();
@@ -105,7 +110,7 @@ fn address(hex: &str) -> Option<Ipv4Addr> {
 mod tests {
     use super::{of_host, parse, resolvers};
 
-    /// A table with these lines of device, destination and mask.
+    /// Formats a routing table from (device, destination, prefix length) entries.
     fn table(lines: &[(&str, [u8; 4], u8)]) -> String {
         let mut text =
             "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n"

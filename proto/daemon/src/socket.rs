@@ -1,4 +1,5 @@
-//! The daemon's own socket on disk, for root and its group. Several services take connections from it, one after the other.
+//! The daemon's local Unix socket. The listener is shared, so that successive gRPC servers can accept from it
+//! without rebinding.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,10 +12,10 @@ use futures::Stream;
 use shoal_proto::identity::LocalConn;
 use tokio::net::UnixListener;
 
-/// The socket is for root and its group.
+/// Restricts the socket to root and its group.
 const SOCKET_MODE: u32 = 0o660;
 
-/// The socket.
+/// A bound Unix socket. Clones share the listener.
 #[derive(Debug, Clone)]
 pub struct Socket {
     listener: Arc<UnixListener>,
@@ -22,10 +23,11 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Makes it, in place of one that a daemon left behind. The caller has made sure that no other daemon runs.
+    /// Binds the socket, replacing a stale socket file. The caller must ensure that no other daemon is using
+    /// `path`.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if the socket or its directory cannot be created.
     pub fn bind(path: &Path) -> io::Result<Self> {
         if let Some(folder) = path.parent() {
             std::fs::create_dir_all(folder)?;
@@ -42,20 +44,20 @@ impl Socket {
         })
     }
 
-    /// Connections, for tonic.
+    /// Returns the stream of incoming connections for tonic.
     #[must_use]
     pub fn incoming(&self) -> LocalIncoming {
         LocalIncoming(self.listener.clone())
     }
 
-    /// Takes the file away at the end.
+    /// Deletes the socket file on shutdown.
     pub fn remove(&self) {
-        // Whoever comes next removes what is left.
+        // A failure is harmless: the next `bind` deletes a stale file.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// Connections through the socket.
+/// The stream of connections accepted on the local socket.
 #[derive(Debug)]
 pub struct LocalIncoming(Arc<UnixListener>);
 

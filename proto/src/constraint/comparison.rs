@@ -1,5 +1,6 @@
-//! One comparison of a constraint: a key, an operator and a value. Words and matching are Swarm's, but an unknown key is
-//! refused instead of never matching.
+//! A single comparison in a placement constraint: a key, an operator and a value.
+//!
+//! Syntax and matching follow Swarm, except that an unknown key is an error instead of never matching.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -9,11 +10,11 @@ use super::DEPTH_MAX;
 use crate::nearest::nearest;
 use crate::node::{Node, Role};
 
-/// What a constraint may speak of, as the refusal lists it.
+/// The valid constraint keys, as listed in error messages.
 pub const KEYS: &str = "node.id, node.hostname, node.ip, node.role, node.platform.os, node.platform.arch, \
      node.labels.NAME, engine.labels.NAME";
 
-/// One parsed comparison.
+/// A parsed comparison, such as `node.labels.zone == a`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Comparison {
     subject: Subject,
@@ -21,14 +22,14 @@ pub struct Comparison {
     value: String,
 }
 
-/// What a constraint speaks of.
+/// The node attribute that a comparison or spread preference refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
     /// `node.id`
     Id,
     /// `node.hostname`
     Hostname,
-    /// `node.ip`: an address or a block such as `10.0.0.0/8`.
+    /// `node.ip`, with the address or CIDR block to match, such as `10.0.0.0/8`.
     Ip(Block),
     /// `node.role`
     Role,
@@ -42,7 +43,7 @@ pub enum Subject {
     EngineLabel(String),
 }
 
-/// Whether the value must or must not be this.
+/// A comparison operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operator {
     /// `==`
@@ -51,64 +52,64 @@ pub enum Operator {
     NotEqual,
 }
 
-/// A block of addresses.
+/// An IPv4 or IPv6 CIDR block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Block {
     address: IpAddr,
     prefix_bits: u8,
 }
 
-/// Why a text is not a constraint.
+/// An error from parsing a constraint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
-    /// No operator.
+    /// The comparison has neither `==` nor `!=`.
     #[error("constraint {0:?} has no operator: write KEY==VALUE or KEY!=VALUE")]
     NoOperator(String),
-    /// The key has a character it may not have, or too few.
+    /// The key is too short or has an invalid character.
     #[error("constraint {text:?}: key {key:?} is not valid: a letter or _, then letters, digits, - _ and .")]
     BadKey {
-        /// As written.
+        /// The comparison as written.
         text: String,
-        /// The key.
+        /// The invalid key.
         key: String,
     },
-    /// No such key.
+    /// The key is well-formed but not a node attribute.
     #[error("constraint {text:?}: no node ever has {key:?}; {hint}")]
     UnknownKey {
-        /// As written.
+        /// The comparison as written.
         text: String,
-        /// The key.
+        /// The unknown key.
         key: String,
-        /// What may have been meant.
+        /// A suggestion, or the list of valid keys.
         hint: String,
     },
-    /// Brackets in brackets, too often.
+    /// Parentheses and negations are nested too deeply.
     #[error("constraint {0:?}: more than {DEPTH_MAX} brackets and negations within each other")]
     TooDeep(String),
-    /// The value is empty or has a character it may not have.
+    /// The value is empty or has an invalid character.
     #[error(
         "constraint {text:?}: value {value:?} is not valid: it is empty or has a character besides letters, digits, spaces and :-_.*()?+[]\\^$|/"
     )]
     BadValue {
-        /// As written.
+        /// The comparison as written.
         text: String,
-        /// The value.
+        /// The invalid value.
         value: String,
     },
-    /// `node.ip` with something that is neither an address nor a block.
+    /// The value for `node.ip` is neither an address nor a CIDR block.
     #[error("constraint {text:?}: {value:?} is neither an address nor a block such as 10.0.0.0/8")]
     BadAddress {
-        /// As written.
+        /// The comparison as written.
         text: String,
-        /// The value.
+        /// The invalid value.
         value: String,
     },
-    /// `node.role` with something that is no role.
+    /// The value for `node.role` is neither `worker` nor `manager`.
     #[error("constraint {text:?}: {value:?} is not a role: worker or manager")]
     BadRole {
-        /// As written.
+        /// The comparison as written.
         text: String,
-        /// The value.
+        /// The invalid value.
         value: String,
     },
 }
@@ -137,18 +138,19 @@ pub(super) fn parse(text: &str) -> Result<Comparison, ConstraintError> {
 }
 
 impl Comparison {
-    /// Whether it holds on this node. A label the node lacks is the empty text, as in Swarm.
+    /// Returns whether `node` satisfies the comparison. A missing label compares as the empty string, as in
+    /// Swarm.
     #[must_use]
     pub fn holds(&self, node: &Node) -> bool {
         self.is_equal(node) == (self.operator == Operator::Equal)
     }
 
-    /// Whether it speaks of what a node shares with no other.
+    /// Returns whether the attribute is unique to a node: its id, hostname or address.
     pub(super) fn singles_out(&self) -> bool {
         matches!(self.subject, Subject::Id | Subject::Hostname | Subject::Ip(_))
     }
 
-    /// The node's label it speaks of, and what that must or must not be; none where it speaks of something else.
+    /// Returns the label name, operator and value if this compares a node label.
     #[must_use]
     pub fn node_label(&self) -> Option<(&str, Operator, &str)> {
         match &self.subject {
@@ -180,7 +182,7 @@ impl Comparison {
     }
 }
 
-/// One word per processor: the kernel's and the image's words for it are the same.
+/// Normalizes an architecture name to the form that images use, for example `x86_64` to `amd64`.
 #[must_use]
 pub fn plain_arch(arch: &str) -> Cow<'_, str> {
     if arch.bytes().any(|byte| byte.is_ascii_uppercase()) {
@@ -236,7 +238,7 @@ fn subject(text: &str, key: &str, value: &str) -> Result<Subject, ConstraintErro
     }
 }
 
-/// The case of a label's own name counts, that of its prefix does not.
+/// Parses a label key. The prefix is case-insensitive and the label name is case-sensitive.
 pub(super) fn label(lower: &str, key: &str) -> Option<Subject> {
     let named = |prefix: &str| {
         let name = key.get(prefix.len()..)?;
@@ -255,7 +257,7 @@ fn hint(key: &str) -> String {
     }
 }
 
-/// `node.labels` of `node.labels.zone`.
+/// Strips the label name from a key: `node.labels.zone` becomes `node.labels`.
 fn family(key: &str) -> &str {
     let second = key.match_indices('.').nth(1).map(|(at, _)| at);
     match second {

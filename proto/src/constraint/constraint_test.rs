@@ -1,4 +1,4 @@
-//! What a constraint accepts, refuses and matches.
+//! Tests for parsing and matching constraints.
 
 use crate::id::NodeId;
 use crate::node::{Node, NodeDescription, NodePlan, NodeStatus, Role};
@@ -113,7 +113,7 @@ fn comparisons_are_joined_by_or_and_not_and_brackets() {
     assert!(holds("node.role == worker || node.labels.Zone == east 1"));
     assert!(!holds("node.role == worker || node.hostname == beta"));
     assert!(holds("node.role == manager && !(engine.labels.disk == hdd)"));
-    // And binds closer than or.
+    // `&&` has higher precedence than `||`.
     assert!(holds(
         "node.role==manager || node.role==worker && node.hostname==beta"
     ));
@@ -133,7 +133,7 @@ fn what_is_joined_badly_is_told_by_the_part_that_is_wrong() {
     assert!(refused("node.role==manager || zone==a").contains("no node ever has \"zone\""));
     assert!(refused("(node.role==manager").contains("key \"(node.role\" is not valid"));
     assert!(refused(&"!".repeat(100_000)).contains("more than 16 brackets"));
-    // Brackets and bars are signs of Swarm's values.
+    // Swarm allows parentheses and bars inside values.
     assert!(!holds("node.labels.Zone == (a|b)") && !holds("node.labels.Zone == (a||b)"));
 }
 

@@ -1,5 +1,16 @@
-//! Where tasks may run, as text: comparisons as Swarm has them, which `||`, `&&`, `!` and brackets may join. Parsed once at the
-//! door, judged against one node at a time.
+//! Placement constraints, which restrict the nodes that a task may run on.
+//!
+//! A constraint is a Swarm-style comparison, or a boolean expression of comparisons with `!`, `&&`, `||` (in
+//! order of precedence) and parentheses:
+//!
+//! ```text
+//! node.labels.zone == a
+//! node.role == worker && !(node.labels.disk == hdd || node.ip == 10.0.0.0/8)
+//! ```
+//!
+//! Specs store constraints as text, which is validated at the API boundary. The parser splits the text
+//! recursively at the lowest-precedence operator outside of parentheses. The resulting tree is evaluated
+//! against one node at a time.
 
 mod comparison;
 
@@ -9,10 +20,10 @@ pub use comparison::{Block, Comparison, ConstraintError, KEYS, Operator, Subject
 
 use crate::node::Node;
 
-/// Brackets and negations within each other.
+/// Maximum nesting depth of an expression.
 const DEPTH_MAX: usize = 16;
 
-/// One parsed constraint.
+/// A parsed constraint expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Constraint {
     /// `node.labels.zone == a`
@@ -25,31 +36,32 @@ pub enum Constraint {
     Any(Vec<Self>),
 }
 
-/// Why a text is not a spread preference.
+/// A spread preference is not a node label or Engine label.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is nothing to spread over; expected node.labels.NAME or engine.labels.NAME")]
 pub struct SpreadError(pub String);
 
-/// Parses one constraint, such as `node.labels.zone == a` or `node.role == worker && !(node.labels.disk == hdd)`.
+/// Parses one constraint, such as `node.labels.zone == a` or `node.role == worker && !(node.labels.disk ==
+/// hdd)`.
 ///
 /// # Errors
-/// Names what is wrong with the text and what would be right.
+/// Fails on invalid syntax, an unknown key or an invalid value.
 pub fn parse(text: &str) -> Result<Constraint, ConstraintError> {
     nested(text, DEPTH_MAX)
 }
 
-/// Parses all, in their order.
+/// Parses a list of constraints, preserving their order.
 ///
 /// # Errors
-/// The first one that is wrong.
+/// Returns the error for the first invalid constraint.
 pub fn parse_all(texts: &[String]) -> Result<Vec<Constraint>, ConstraintError> {
     texts.iter().map(|text| parse(text)).collect()
 }
 
-/// Parses what tasks are spread over, such as `node.labels.zone`.
+/// Parses a spread preference, such as `node.labels.zone`.
 ///
 /// # Errors
-/// Anything that is not a label of a node or of an Engine.
+/// Fails unless the text names a node label or Engine label.
 pub fn spread(text: &str) -> Result<Subject, SpreadError> {
     let text = text.trim();
     comparison::label(&text.to_ascii_lowercase(), text).ok_or_else(|| SpreadError(text.to_owned()))
@@ -78,7 +90,7 @@ fn nested(text: &str, depth: usize) -> Result<Constraint, ConstraintError> {
     comparison::parse(text).map(Constraint::One)
 }
 
-/// The parts around an operator that stands in no bracket; none where there is none.
+/// Splits `text` at each `operator` outside of parentheses. Returns `None` if there is no such operator.
 fn apart<'t>(text: &'t str, operator: &str) -> Option<Vec<&'t str>> {
     if !text.contains(operator) {
         return None;
@@ -100,7 +112,8 @@ fn apart<'t>(text: &'t str, operator: &str) -> Option<Vec<&'t str>> {
 }
 
 impl Constraint {
-    /// Whether it holds on this node. A label the node lacks is the empty text, as in Swarm.
+    /// Returns whether `node` satisfies the constraint. A missing label compares as the empty string, as in
+    /// Swarm.
     #[must_use]
     pub fn holds(&self, node: &Node) -> bool {
         match self {
@@ -111,7 +124,8 @@ impl Constraint {
         }
     }
 
-    /// Whether it speaks of what a node shares with no other: its id, its name or its address.
+    /// Returns whether any comparison uses an attribute that is unique to a node: its id, hostname or
+    /// address.
     #[must_use]
     pub fn singles_out(&self) -> bool {
         match self {
@@ -121,8 +135,7 @@ impl Constraint {
         }
     }
 
-    /// The node's label it speaks of, and what that must or must not be; none where it speaks of something else, or of
-    /// more than one.
+    /// Returns the label name, operator and value if the constraint is a single comparison of a node label.
     #[must_use]
     pub fn node_label(&self) -> Option<(&str, Operator, &str)> {
         match self {

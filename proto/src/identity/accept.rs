@@ -1,7 +1,8 @@
-//! The accepting end: TCP in, authenticated connections out, for tonic's `serve_with_incoming_shutdown`.
+//! The TLS server side. Turns a TCP listener into a stream of authenticated connections for tonic's
+//! `serve_with_incoming_shutdown`.
 //!
-//! Handshakes run in tasks of their own, bounded in time and number, so that nobody who has not proved anything can hold
-//! up anybody else.
+//! Each handshake runs in its own task, with a timeout and a concurrency limit, so that unauthenticated
+//! clients cannot block others.
 
 use std::collections::HashMap;
 use std::io;
@@ -25,17 +26,17 @@ use super::credentials::LiveCredentials;
 use super::dial::refusal;
 use super::peer::{Peer, Shown};
 
-/// The bounds before anybody has proved anything.
+/// Limits on incoming connections.
 #[derive(Debug, Clone, Copy)]
 pub struct AcceptLimits {
-    /// A handshake that takes longer is dropped.
+    /// Timeout for the TLS handshake.
     pub handshake: Duration,
-    /// Handshakes at once; further connections wait in the kernel's queue.
+    /// Maximum number of concurrent handshakes. Further connections wait in the kernel's accept queue.
     pub handshakes: usize,
-    /// Open connections of one address; further ones are closed at once.
+    /// Maximum number of open connections per IP address. Further connections are closed immediately.
     pub per_address: usize,
-    /// After this age the accepting end asks the other to connect anew, so that identities stay fresh. Given to tonic's
-    /// `max_connection_age`.
+    /// Age at which the server makes a client reconnect, so that its certificate is verified again. Passed to
+    /// tonic's `max_connection_age`.
     pub max_age: Duration,
 }
 
@@ -50,40 +51,40 @@ impl Default for AcceptLimits {
     }
 }
 
-/// A connection that was not let in, for whoever keeps the log: the other end was told no more than a TLS alert.
+/// The reason why a connection was rejected, for the server's log. The client receives at most a TLS alert.
 #[derive(Debug, thiserror::Error)]
 pub enum TurnedAway {
-    /// Our verifier refused the certificate, the other end refused ours, or it does not speak TLS at all.
+    /// Either side rejected the other's certificate, or the client does not use TLS.
     #[error("no connection with {peer}: {cause}")]
     Handshake {
-        /// Who called.
+        /// The client's address.
         peer: SocketAddr,
-        /// The reason, in the words of whoever found it.
+        /// A description of the failure.
         cause: String,
     },
-    /// Connected, and then said too little.
+    /// The handshake timed out.
     #[error("no connection with {peer}: its handshake took more than {} s", .limit.as_secs())]
     TooSlow {
-        /// Who called.
+        /// The client's address.
         peer: SocketAddr,
-        /// See [`AcceptLimits::handshake`].
+        /// The value of [`AcceptLimits::handshake`].
         limit: Duration,
     },
-    /// Has too many connections.
+    /// The client's IP address has too many open connections.
     #[error("no connection with {peer}: that address has {limit} open, which is the limit")]
     TooMany {
-        /// Who called.
+        /// The client's address.
         peer: SocketAddr,
-        /// See [`AcceptLimits::per_address`].
+        /// The value of [`AcceptLimits::per_address`].
         limit: usize,
     },
-    /// The system gives no connection: no file descriptors, mostly.
+    /// The `accept` call failed, usually for lack of file descriptors.
     #[error("connections cannot be accepted: {0}")]
     System(#[from] io::Error),
 }
 
 impl TurnedAway {
-    /// Who called, where that is known.
+    /// Returns the client's address, if known.
     #[must_use]
     pub const fn peer(&self) -> Option<SocketAddr> {
         match self {
@@ -95,16 +96,18 @@ impl TurnedAway {
     }
 }
 
-/// Hears of every connection that was not let in. Must return at once.
+/// A callback for each rejected connection. It must not block.
 pub type Watchman = Arc<dyn Fn(TurnedAway) + Send + Sync>;
 
-/// Why accepting goes slowly: the wait after the system refuses a connection (no file descriptors, mostly).
+/// Delay after a failed `accept` call, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// Finished handshakes that wait for tonic.
+/// Number of established connections that can be queued for tonic.
 const READY_QUEUE: usize = 64;
 
-/// Starts accepting; `watchman` hears of who is turned away. The stream ends when `stop` completes; connections that are
-/// open stay.
+/// Spawns the accept loop and returns its stream of connections. Rejected connections are reported to
+/// `watchman`.
+///
+/// The stream ends when `stop` completes. Established connections stay open.
 #[must_use]
 pub fn accept(
     listener: TcpListener,
@@ -165,7 +168,7 @@ impl Door {
         }
     }
 
-    /// Shakes hands beside.
+    /// Runs the TLS handshake in a new task.
     fn let_in(&self, stream: TcpStream, peer: SocketAddr, guest: Guest, permit: OwnedSemaphorePermit) {
         let (tls, ready, watchman) = (self.tls.clone(), self.ready.clone(), self.watchman.clone());
         let limit = self.limits.handshake;
@@ -173,7 +176,7 @@ impl Door {
             let handshake = tokio::time::timeout(limit, shake_hands(tls, stream, peer, guest)).await;
             drop(permit);
             match handshake {
-                // Nobody takes it once the door closes.
+                // The send fails only if the server has shut down.
                 Ok(Ok(conn)) => drop(ready.send(Ok(conn)).await),
                 // A client that dials several managers at once closes all connections but the fastest.
                 Ok(Err(error)) if is_hang_up(&error) => {}
@@ -192,7 +195,7 @@ fn is_hang_up(error: &io::Error) -> bool {
     matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
 }
 
-/// Why a handshake failed: our verifier's own words where it was that.
+/// Describes a handshake failure, preferring the error from the certificate verifier.
 fn cause(error: &io::Error) -> String {
     if let Some(refused) = refusal(error) {
         return format!("its certificate is refused: {refused}");
@@ -233,7 +236,7 @@ async fn shake_hands(
     })
 }
 
-/// Counts the open connections of an address, until it is dropped.
+/// Counts one open connection against its IP address until it is dropped.
 #[derive(Debug)]
 struct Guest {
     open: Arc<Mutex<HashMap<IpAddr, usize>>>,
@@ -267,7 +270,7 @@ impl Drop for Guest {
     }
 }
 
-/// A connection whose handshake is done.
+/// An accepted connection that has completed the TLS handshake.
 #[derive(Debug)]
 pub struct Conn {
     stream: TlsStream<TcpStream>,

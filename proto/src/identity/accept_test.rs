@@ -9,7 +9,7 @@ use super::{AcceptLimits, TurnedAway, accept};
 use crate::identity::testing::{HOUR_MS, TestCa, node};
 use crate::identity::{Expect, LiveCredentials, Subject, clock, dial, dial_pinned};
 
-/// A door of manager 1, and who it turned away.
+/// Starts a server as manager 1. Returns its address and a receiver for rejected connections.
 async fn door(ca: &TestCa, limits: AcceptLimits) -> (String, mpsc::UnboundedReceiver<TurnedAway>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -45,10 +45,10 @@ async fn whoever_is_turned_away_is_named_with_address_and_cause() {
     let from = plain.local_addr().unwrap();
     assert_eq!(said, format!("no connection with {from}: it does not speak TLS"));
 
-    // A caller that hangs up is not reported, so the next report is about the next caller.
+    // A client that disconnects is not reported, so the next report is about the next client.
     drop(TcpStream::connect(&address).await.unwrap());
 
-    // A certificate of another authority, shown to the right manager.
+    // The client presents a certificate from another CA.
     let foreign = LiveCredentials::new(TestCa::new(1).issue(Subject::Worker(node(2))));
     dial_pinned(&address, ca.root.digest(), Some(&foreign)).await.ok();
     let said = next(&mut hears).await;
@@ -57,7 +57,7 @@ async fn whoever_is_turned_away_is_named_with_address_and_cause() {
         "{said}"
     );
 
-    // A caller that refuses this manager: it belongs to another cluster.
+    // The client belongs to another cluster and rejects the manager's certificate.
     let other = TestCa::new(2);
     let stranger = LiveCredentials::new(other.issue(Subject::Worker(node(2))));
     dial(&address, Expect::manager(other.cluster), &stranger)
@@ -66,7 +66,7 @@ async fn whoever_is_turned_away_is_named_with_address_and_cause() {
     let said = next(&mut hears).await;
     assert!(said.contains("it refuses this manager's certificate"), "{said}");
 
-    // A certificate of the future: this host's clock is behind, or the other's was ahead.
+    // The client's certificate is not valid yet, as happens with clock skew.
     let now = clock::now().as_ms();
     let early = ca.issue_between(Subject::Worker(node(2)), now + HOUR_MS, now + 2 * HOUR_MS);
     let early = LiveCredentials::new(early);

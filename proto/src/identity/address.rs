@@ -1,11 +1,11 @@
-//! Where managers are, as people write it. Resolves nothing and connects nowhere.
+//! Normalizes manager addresses that users enter, without DNS lookups.
 
 use std::net::{IpAddr, SocketAddr};
 
-/// The port of a manager where none is given.
+/// The default port of a manager.
 pub const DEFAULT_PORT: u16 = 4600;
 
-/// Adds the usual port to an address without one.
+/// Appends the default port to an address that has none.
 #[must_use]
 pub fn with_port(address: &str) -> String {
     if address.parse::<SocketAddr>().is_ok() {

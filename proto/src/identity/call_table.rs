@@ -1,55 +1,57 @@
-//! Who may call what: one row per method, and nobody else. A method without a row is denied to everybody.
+//! Authorization for gRPC calls. The table has one rule per method, and a method without a rule is denied.
 //!
-//! This table is the specification. Handlers add only what a row cannot say: that a node speaks of itself (`OWN`).
+//! A call is checked against the caller's role, the certificate's expiry and the holder's membership in the
+//! cluster state. Handlers add only one check that a rule cannot express: an agent may act only on its own
+//! node (`OWN`).
 
 use super::name::Role;
 use super::peer::{Caller, Validity, Who};
 
-/// One method and its callers.
+/// The access rule for one gRPC method.
 #[derive(Debug, Clone, Copy)]
 pub struct Row {
-    /// `/package.Service/Method`.
+    /// The method path, `/package.Service/Method`.
     pub method: &'static str,
-    /// Its callers.
+    /// The allowed callers.
     pub allow: Allow,
 }
 
-/// A set of callers.
+/// A bit set of allowed callers and modifiers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Allow(u8);
 
 impl Allow {
-    /// Everybody, also without a certificate.
+    /// Any caller, even without a certificate.
     pub const ANYONE: Self = Self(1);
-    /// Agents. The handler takes the node from the certificate, or checks it with [`Caller::must_be`].
+    /// Agents. The handler takes the node id from the certificate, or checks it with [`Caller::must_be`].
     pub const OWN: Self = Self(2);
-    /// Managers.
+    /// Callers with a manager certificate.
     pub const MANAGER: Self = Self(4);
-    /// Operators, by certificate.
+    /// Callers with an operator certificate.
     pub const OPERATOR: Self = Self(8);
-    /// Processes on the daemon's host, through its own socket, and never passed on.
+    /// Processes on the daemon's Unix socket. Forwarded calls are excluded.
     pub const LOCAL: Self = Self(16);
-    /// In addition: whoever the row names may come with an expired certificate, if its key is the recorded one.
+    /// Modifier: accepts a node's expired certificate if its key is the one on record.
     pub const EVEN_EXPIRED: Self = Self(32);
-    /// In addition: a manager without knowledge of the caller lets it in on a valid certificate alone. For Raft, which is
-    /// what fills an empty manager's state.
+    /// Modifier: accepts a valid certificate even if its holder is not in this manager's state. Raft needs
+    /// this, because a new manager receives its state through Raft.
     pub const BEFORE_STATE: Self = Self(64);
-    /// Processes on a manager's host, through its own socket, also when that manager passes their calls on.
+    /// Processes on a manager's Unix socket, including calls that this manager forwards to the leader.
     pub const HOST: Self = Self(128);
 
-    /// These and those.
+    /// Returns the union of both sets.
     #[must_use]
     pub const fn or(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// These without those.
+    /// Returns this set without the bits in `other`.
     #[must_use]
     pub const fn without(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
-    /// Whether all of `other` is in here.
+    /// Returns whether this set includes all of `other`.
     #[must_use]
     pub const fn has(self, other: Self) -> bool {
         self.0 & other.0 == other.0
@@ -60,17 +62,18 @@ const fn row(method: &'static str, allow: Allow) -> Row {
     Row { method, allow }
 }
 
-/// Whoever gives orders: with an operator's certificate, or on a manager's own host.
+/// Operators with a certificate, and local processes on a manager.
 const OPERATORS: Allow = Allow::OPERATOR.or(Allow::HOST);
-/// What every holder of a certificate may do, and for as long as its key is the recorded one.
+/// Any certificate holder may renew. A node may do so after expiry, as long as its key is the one on record.
 const RENEW: Allow = Allow::OWN
     .or(Allow::MANAGER)
     .or(Allow::OPERATOR)
     .or(Allow::EVEN_EXPIRED);
-/// Managers among themselves: what brings a cluster back that was off for longer than its certificates live.
+/// Managers only. Expired certificates are accepted, so that a cluster can restart after being off for longer
+/// than their lifetime.
 const RAFT: Allow = Allow::MANAGER.or(Allow::EVEN_EXPIRED).or(Allow::BEFORE_STATE);
 
-/// Every method of every service, sorted by name.
+/// The rules for all methods. Must be sorted by method path, because lookup is a binary search.
 pub const TABLE: &[Row] = &[
     row("/shoal.v1.Ca/GetRootCa", Allow::ANYONE),
     row("/shoal.v1.Ca/IssueCertificate", Allow::ANYONE),
@@ -163,48 +166,49 @@ pub const TABLE: &[Row] = &[
     row("/shoal.v1.Raft/Vote", RAFT),
 ];
 
-/// Why a call is refused.
+/// The reason why a call is denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Denied {
-    /// No such method, or one nobody listed.
+    /// The method has no rule.
     #[error("the call is not in the call table")]
     Unlisted,
-    /// A certificate is needed.
+    /// The method requires a certificate, and the caller has none.
     #[error("the call needs a certificate of this cluster: join with a token first")]
     Anonymous,
-    /// Another role is needed.
+    /// The caller's role may not call the method.
     #[error("the call is not for this role")]
     Role,
-    /// The certificate is past its time.
+    /// The caller's certificate has expired.
     #[error("the certificate has expired; until it is renewed, renewing is all it can do")]
     Expired,
-    /// The manager does not know the holder (any more).
+    /// The certificate's holder is not in this manager's state.
     #[error("this manager does not know the certificate's holder yet; try again, or another manager")]
     Unknown,
-    /// The holder's membership ended.
+    /// The certificate's holder was removed from the cluster.
     #[error("the membership of the certificate's holder has ended; join again with a token")]
     Removed,
-    /// The holder's recorded key is another one: a role was taken away, or a newer certificate was issued.
+    /// The certificate's key is not the one on record, because the role was revoked or the key was replaced.
     #[error(
         "the certificate's key is not the recorded one: the role was taken away, or the key was replaced"
     )]
     Superseded,
 }
 
-/// What the state says of a certificate's holder, now.
+/// The status of a certificate's holder in the current cluster state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// Known under this role, with this key.
+    /// The holder is a member with this role and key.
     Current,
-    /// Not in the state: just issued elsewhere, or this manager is behind, or has no state yet.
+    /// The holder is not in the state. The certificate may be newly issued, or this manager may be lagging or
+    /// have no state yet.
     Unknown,
-    /// Known, and removed.
+    /// The holder was removed.
     Removed,
-    /// Known, without this role or with another key.
+    /// The holder is a member, but lacks this role or has a different key.
     Superseded,
 }
 
-/// The row of a method.
+/// Returns the rule for a method path.
 #[must_use]
 pub fn find(method: &str) -> Option<&'static Row> {
     TABLE
@@ -213,10 +217,10 @@ pub fn find(method: &str) -> Option<&'static Row> {
         .map(|at| &TABLE[at])
 }
 
-/// Whether this caller may call this method. `standing` is asked for members only.
+/// Checks whether `caller` may call `method`. Evaluates `standing` only for callers with a certificate.
 ///
 /// # Errors
-/// Why not.
+/// Returns the reason for the denial.
 pub fn decide(method: &str, caller: &Caller, standing: impl FnOnce() -> Standing) -> Result<(), Denied> {
     let allow = find(method).ok_or(Denied::Unlisted)?.allow;
     match caller.who {
@@ -234,7 +238,7 @@ pub fn decide(method: &str, caller: &Caller, standing: impl FnOnce() -> Standing
             if !allow.has(role) && !allow.has(Allow::ANYONE) {
                 return Err(Denied::Role);
             }
-            // Only nodes' keys are recorded: an expired certificate of an operator proves nothing.
+            // Only node keys are on record, so an expired operator certificate is never accepted.
             let allow = match identity.node() {
                 Some(_) => allow,
                 None => allow.without(Allow::EVEN_EXPIRED),

@@ -6,7 +6,7 @@ use crate::id::{ClusterId, NodeId, OperatorId};
 use crate::identity::{Caller, Identity, Subject, Validity, Who};
 use crate::time::Timestamp;
 
-/// Everybody who may call, as the columns of the table.
+/// The kinds of callers to test against every rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Column {
     Nobody,
@@ -24,7 +24,7 @@ const COLUMNS: [Column; 5] = [
     Column::Local,
 ];
 
-/// What the rows mean, said a second time and in another way: by service.
+/// An independent statement of the access rules, organized by service.
 fn expected(method: &str, column: Column) -> bool {
     let (service, name) = method.trim_start_matches("/shoal.v1.").split_once('/').unwrap();
     match (service, name) {
@@ -67,7 +67,7 @@ fn is_member(column: Column) -> bool {
     matches!(column, Column::Worker | Column::Manager | Column::Operator)
 }
 
-/// The methods that the schema declares, as gRPC paths.
+/// Returns the gRPC paths of all methods in the `.proto` files.
 fn declared() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("shoal/v1");
@@ -136,7 +136,7 @@ fn an_expired_certificate_renews_and_does_raft_and_nothing_else() {
             let verdict = decide(row.method, &caller(column, Validity::Expired), || {
                 Standing::Current
             });
-            // Operators' keys are not recorded.
+            // Operator keys are not on record.
             let kept = (row.method == "/shoal.v1.Ca/RenewCertificate" && column != Column::Operator)
                 || (row.method.starts_with("/shoal.v1.Raft/") && column == Column::Manager)
                 || row.allow.has(Allow::ANYONE);

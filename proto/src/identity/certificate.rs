@@ -1,6 +1,6 @@
-//! Reads a certificate of ours into facts: who, which key, from when to when.
+//! Parses Shoal's X.509 certificates into an identity, a key digest and a validity period.
 //!
-//! Reading is not trusting: `verify.rs` decides.
+//! Parsing does not establish trust. `verify.rs` verifies certificates.
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -11,29 +11,29 @@ use super::signed_at::SignedAt;
 use crate::digest::Digest;
 use crate::time::Timestamp;
 
-/// The last line of a certificate in PEM.
+/// The last line of a PEM-encoded certificate.
 pub(super) const PEM_END: &str = "-----END CERTIFICATE-----\n";
 
-/// The bytes are no certificate of ours.
+/// An error from parsing a Shoal certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MalformedCertificate {
-    /// Not X.509 at all.
+    /// The input is not an X.509 certificate in the named encoding.
     #[error("not an x509 certificate in {0}")]
     Encoding(&'static str),
-    /// The subject lacks one of the three parts, or has one twice.
+    /// The subject lacks the cluster, id or role, or has one of them twice.
     #[error("the certificate's subject must hold exactly one {0}")]
     Subject(&'static str),
-    /// A part of the subject says nothing we know.
+    /// The subject's cluster, id or role is invalid.
     #[error("the certificate's subject {part} is {value:?}")]
     Value {
-        /// Which part.
+        /// The name of the invalid part.
         part: &'static str,
-        /// What it holds.
+        /// The invalid value.
         value: String,
     },
 }
 
-/// One certificate, as it was signed, with what it says.
+/// A node or operator certificate, with its parsed fields.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
     der: CertificateDer<'static>,
@@ -56,10 +56,10 @@ impl std::fmt::Debug for Certificate {
 }
 
 impl Certificate {
-    /// Reads DER.
+    /// Parses a DER-encoded certificate.
     ///
     /// # Errors
-    /// When it is no certificate, or its subject is not cluster, id and role.
+    /// Fails if the input is not a certificate, or its subject lacks a valid cluster, id or role.
     pub fn from_der(der: &[u8]) -> Result<Self, MalformedCertificate> {
         let (rest, parsed) =
             X509Certificate::from_der(der).map_err(|_| MalformedCertificate::Encoding("DER"))?;
@@ -76,57 +76,57 @@ impl Certificate {
         })
     }
 
-    /// Reads the first certificate in PEM.
+    /// Parses the first certificate in a PEM document.
     ///
     /// # Errors
-    /// As [`Certificate::from_der`].
+    /// Same as [`Certificate::from_der`].
     pub fn from_pem(pem: &str) -> Result<Self, MalformedCertificate> {
         Self::from_der(&first_in_pem(pem)?)
     }
 
-    /// The signed bytes.
+    /// Returns the DER encoding.
     #[must_use]
     pub const fn der(&self) -> &CertificateDer<'static> {
         &self.der
     }
 
-    /// PEM.
+    /// Returns the PEM encoding.
     #[must_use]
     pub fn to_pem(&self) -> String {
         to_pem(&self.der)
     }
 
-    /// Who holds it.
+    /// Returns the holder's identity.
     #[must_use]
     pub const fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// SHA-256 of the public key (SubjectPublicKeyInfo, DER).
+    /// Returns the SHA-256 of the public key (DER-encoded SubjectPublicKeyInfo).
     #[must_use]
     pub const fn key(&self) -> Digest {
         self.key
     }
 
-    /// Where the log stood when it was signed.
+    /// Returns the signer's position in the Raft log at the time of signing.
     #[must_use]
     pub const fn signed_at(&self) -> SignedAt {
         self.signed_at
     }
 
-    /// From when it is valid.
+    /// Returns the start of the validity period.
     #[must_use]
     pub const fn not_before(&self) -> Timestamp {
         self.not_before
     }
 
-    /// Until when it is valid.
+    /// Returns the end of the validity period.
     #[must_use]
     pub const fn not_after(&self) -> Timestamp {
         self.not_after
     }
 
-    /// When it should be renewed: half of its life, reckoned without the hour it is back-dated by.
+    /// Returns the time to renew: halfway between issuance and expiry, disregarding the backdating.
     #[must_use]
     pub fn renew_at(&self) -> Timestamp {
         let issued = self.not_before + BACK_DATED_MS;
@@ -134,10 +134,10 @@ impl Certificate {
     }
 }
 
-/// How far before its issue a certificate begins, so that a host whose clock is behind can use it.
+/// How far a certificate's validity is backdated, so that a host with a slow clock accepts it.
 pub const BACK_DATED_MS: u64 = 3_600_000;
 
-/// A root certificate: who may say who is who.
+/// The root certificate of a cluster's CA.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Root(CertificateDer<'static>);
 
@@ -148,43 +148,43 @@ impl std::fmt::Debug for Root {
 }
 
 impl Root {
-    /// Reads DER.
+    /// Parses a DER-encoded root certificate.
     ///
     /// # Errors
-    /// When it is no certificate.
+    /// Fails if the input is not a certificate.
     pub fn from_der(der: &[u8]) -> Result<Self, MalformedCertificate> {
         X509Certificate::from_der(der).map_err(|_| MalformedCertificate::Encoding("DER"))?;
         Ok(Self(CertificateDer::from(der.to_vec())))
     }
 
-    /// Reads PEM.
+    /// Parses the first certificate in a PEM document.
     ///
     /// # Errors
-    /// When it is no certificate.
+    /// Fails if the input is not a certificate.
     pub fn from_pem(pem: &str) -> Result<Self, MalformedCertificate> {
         Self::from_der(&first_in_pem(pem)?)
     }
 
-    /// The signed bytes.
+    /// Returns the DER encoding.
     #[must_use]
     pub const fn der(&self) -> &CertificateDer<'static> {
         &self.0
     }
 
-    /// PEM.
+    /// Returns the PEM encoding.
     #[must_use]
     pub fn to_pem(&self) -> String {
         to_pem(&self.0)
     }
 
-    /// SHA-256 of the certificate: what join tokens carry.
+    /// Returns the SHA-256 of the certificate, which join tokens contain.
     #[must_use]
     pub fn digest(&self) -> Digest {
         Digest::of(&self.0)
     }
 }
 
-/// The roots that are believed: one, and two while one takes the place of the other. Never none.
+/// The trusted root certificates: one, or two during a CA rotation. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Roots(Vec<Root>);
 
@@ -195,10 +195,10 @@ impl From<Root> for Roots {
 }
 
 impl Roots {
-    /// Reads all certificates in PEM; none where there are none.
+    /// Parses all certificates in a PEM document. Returns `None` if there are none.
     ///
     /// # Errors
-    /// When one of them is no certificate.
+    /// Fails if a certificate is malformed.
     pub fn from_pem(pem: &str) -> Result<Option<Self>, MalformedCertificate> {
         let roots = CertificateDer::pem_slice_iter(pem.as_bytes())
             .map(|der| Root::from_der(&der.map_err(|_| MalformedCertificate::Encoding("PEM"))?))
@@ -206,19 +206,19 @@ impl Roots {
         Ok((!roots.is_empty()).then_some(Self(roots)))
     }
 
-    /// PEM, in their order.
+    /// Returns the concatenated PEM encodings, in order.
     #[must_use]
     pub fn to_pem(&self) -> String {
         self.0.iter().map(Root::to_pem).collect()
     }
 
-    /// SHA-256 of that text.
+    /// Returns the SHA-256 of the PEM encoding.
     #[must_use]
     pub fn digest(&self) -> Digest {
         Digest::of(self.to_pem().as_bytes())
     }
 
-    /// Whether the root that a join token names is among them.
+    /// Returns whether one of the roots has this digest, as taken from a join token.
     #[must_use]
     pub fn contains(&self, digest: Digest) -> bool {
         self.0.iter().any(|root| root.digest() == digest)

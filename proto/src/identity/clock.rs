@@ -1,10 +1,10 @@
-//! The one place of this module that reads the system's time: certificates are judged by it.
+//! The system clock for certificate validity checks. No other file in this module reads the time.
 
 use rustls::pki_types::UnixTime;
 
 use crate::time::Timestamp;
 
-/// The host's time.
+/// Returns the system time, truncated to seconds.
 pub(super) fn now() -> Timestamp {
     from_unix(UnixTime::now())
 }

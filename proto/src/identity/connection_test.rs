@@ -16,7 +16,7 @@ use crate::wire;
 use crate::wire::ca_client::CaClient;
 use crate::wire::ca_server::{Ca, CaServer};
 
-/// Answers with who called, and remembers every token it was sent.
+/// A fake CA service that returns the caller's identity and records the tokens that it receives.
 #[derive(Clone, Default)]
 struct Echo {
     tokens: Arc<Mutex<Vec<String>>>,
@@ -76,7 +76,7 @@ impl Ca for Echo {
     }
 }
 
-/// A state that says the same of everybody.
+/// A fake cluster state that returns the same membership for every identity.
 struct Everybody(Standing);
 
 impl Members for Everybody {
@@ -160,7 +160,7 @@ async fn a_dialler_refuses_whoever_it_did_not_mean() {
 async fn a_certificate_of_a_foreign_authority_is_refused_whatever_it_says() {
     let (ca, foreign) = (TestCa::new(1), TestCa::new(1));
     let (address, _) = serve(&manager(&ca), Standing::Current).await;
-    // The foreigner trusts our root, claims our cluster, and shows what its own authority signed.
+    // The client trusts the real root and claims the right cluster id, but another CA signed its certificate.
     let theirs = foreign.issue(Subject::Manager(node(1)));
     let pinned = dial_pinned(&address, ca.root.digest(), Some(&LiveCredentials::new(theirs))).await;
     let refused = match pinned {

@@ -1,7 +1,8 @@
-//! What a program shows and whom it believes: root, own certificate, own key; swapped while running.
+//! TLS credentials (trusted roots, certificate and private key) that can be replaced at runtime, and the
+//! rustls configurations that use them.
 //!
-//! Old connections keep what they were made with, new ones use what is current. TLS 1.3 only, ALPN `h2`, no resumption,
-//! no early data: a connection always proves its identity anew.
+//! A replacement affects only new connections. All connections use TLS 1.3 with ALPN `h2`. Session resumption
+//! and early data are disabled, so every connection verifies certificates in a full handshake.
 
 use std::sync::{Arc, OnceLock};
 
@@ -22,21 +23,21 @@ use crate::id::ClusterId;
 
 const ALPN: &[u8] = b"h2";
 
-/// A root, a certificate and a key do not go together.
+/// An error from combining roots, a certificate and a key.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    /// The root did not sign the certificate.
+    /// The certificate does not chain to a trusted root.
     #[error("the certificate is not of this certificate authority")]
     Chain(#[from] VerifyError),
-    /// The key is of another certificate.
+    /// The private key does not match the certificate.
     #[error("the private key does not belong to the certificate of {0}")]
     KeyDiffers(Identity),
-    /// TLS cannot use the key.
+    /// rustls cannot load the private key.
     #[error("the private key cannot be used")]
     Key(#[source] rustls::Error),
 }
 
-/// One identity, whole: it cannot be built of parts that do not go together.
+/// A certificate with its private key and trusted roots. The constructor verifies that they match.
 pub struct Credentials {
     roots: Roots,
     certificate: Certificate,
@@ -51,10 +52,10 @@ impl std::fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Puts the three parts together.
+    /// Validates and combines the three parts.
     ///
     /// # Errors
-    /// When none of the roots signed the certificate, or the key is another one's.
+    /// Fails if none of the roots signed the certificate, or the key does not match it.
     pub fn new(
         roots: impl Into<Roots>,
         certificate: Certificate,
@@ -69,7 +70,7 @@ impl Credentials {
             .key_provider
             .load_private_key(key.for_tls())
             .map_err(CredentialsError::Key)?;
-        // The roots go along so that somebody who knows only a digest can check the chain.
+        // Include the roots, so that a joining client that has only the root digest can verify the chain.
         let chain = std::iter::once(certificate.der().clone())
             .chain(roots.certificates())
             .collect();
@@ -82,38 +83,38 @@ impl Credentials {
         })
     }
 
-    /// Who we are.
+    /// Returns the identity in the certificate.
     #[must_use]
     pub const fn identity(&self) -> Identity {
         self.certificate.identity()
     }
 
-    /// Our cluster.
+    /// Returns the cluster id in the certificate.
     #[must_use]
     pub const fn cluster(&self) -> ClusterId {
         self.certificate.identity().cluster
     }
 
-    /// Whom we believe.
+    /// Returns the trusted roots.
     #[must_use]
     pub const fn roots(&self) -> &Roots {
         &self.roots
     }
 
-    /// Our certificate.
+    /// Returns the certificate.
     #[must_use]
     pub const fn certificate(&self) -> &Certificate {
         &self.certificate
     }
 
-    /// Our key.
+    /// Returns the private key.
     #[must_use]
     pub const fn key(&self) -> &PrivateKey {
         &self.key
     }
 }
 
-/// The current credentials of a running program; every clone sees a swap.
+/// A shared handle to the current credentials. A swap is visible to all clones.
 #[derive(Clone)]
 pub struct LiveCredentials(Arc<ArcSwap<Credentials>>);
 
@@ -124,24 +125,24 @@ impl std::fmt::Debug for LiveCredentials {
 }
 
 impl LiveCredentials {
-    /// Starts with these.
+    /// Creates a handle with the initial credentials.
     #[must_use]
     pub fn new(first: Credentials) -> Self {
         Self(Arc::new(ArcSwap::from_pointee(first)))
     }
 
-    /// What is current.
+    /// Returns the current credentials.
     #[must_use]
     pub fn load(&self) -> Arc<Credentials> {
         self.0.load_full()
     }
 
-    /// From now on, new connections use these.
+    /// Replaces the credentials for new connections.
     pub fn swap(&self, next: Credentials) {
         self.0.store(Arc::new(next));
     }
 
-    /// For the accepting end.
+    /// Returns the TLS server configuration.
     #[must_use]
     pub(super) fn accept_config(&self) -> Arc<ServerConfig> {
         let verifier = Arc::new(CallerVerifier { live: self.clone() });
@@ -157,7 +158,7 @@ impl LiveCredentials {
         Arc::new(config)
     }
 
-    /// For the dialling end.
+    /// Returns a TLS client configuration that accepts only a server that matches `expect`.
     #[must_use]
     pub(super) fn dial_config(&self, expect: Expect) -> Arc<ClientConfig> {
         let verifier = Arc::new(MemberVerifier {
@@ -167,14 +168,15 @@ impl LiveCredentials {
         client_config(verifier, Arc::new(Show(self.clone())))
     }
 
-    /// For the dialling end that holds a certificate but is told to check the chain by a token's digest.
+    /// Returns a TLS client configuration that presents these credentials, and verifies the server against a
+    /// join token's root digest.
     #[must_use]
     pub(super) fn pinned_config(&self, verifier: Arc<PinnedVerifier>) -> Arc<ClientConfig> {
         client_config(verifier, Arc::new(Show(self.clone())))
     }
 }
 
-/// For a dialler that is nobody yet.
+/// Returns a TLS client configuration for joining without a client certificate.
 pub(super) fn anonymous_config(verifier: Arc<PinnedVerifier>) -> Arc<ClientConfig> {
     client_config(verifier, Arc::new(ShowNothing))
 }
@@ -203,7 +205,7 @@ fn client_config(
     Arc::new(config)
 }
 
-/// The cryptography, named here so that nothing depends on a process-wide default.
+/// Returns the crypto provider. It is passed explicitly to avoid depending on the process-wide default.
 pub(super) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     PROVIDER

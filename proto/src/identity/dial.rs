@@ -1,7 +1,7 @@
-//! The dialling end: an address, and whom we mean to reach there, into a tonic channel.
+//! The TLS client side. Creates tonic channels from an address and the expected server identity.
 //!
-//! The address only finds the host; who answers is decided by its certificate. A channel reconnects by itself and checks
-//! anew each time.
+//! The server is authenticated by the identity in its certificate, not by its address. Channels reconnect
+//! automatically and verify the server on each connection.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,44 +24,44 @@ use super::verify::VerifyError;
 use crate::digest::Digest;
 use crate::id::ClusterId;
 
-/// Reaching the host and shaking hands together.
+/// Timeout for the TCP connection and TLS handshake together.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection that carries a call is probed this often, and given up after one more.
+/// Interval between HTTP/2 pings on a connection with an active call. Also the timeout for each ping.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// Nobody, or somebody else, answers.
+/// An error from connecting to a daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// The address is reached, and the one who answers is refused.
+    /// The server responded, but its certificate was rejected.
     #[error("{address}: {source}")]
     Refused {
-        /// host:port.
+        /// The server's address (host:port).
         address: String,
-        /// Why.
+        /// The verification error.
         source: VerifyError,
     },
-    /// Nobody is reached, or the other end hangs up.
+    /// The connection failed or the server closed it.
     #[error("{address} is not reached: {cause}")]
     Unreachable {
-        /// host:port.
+        /// The server's address (host:port) or socket path.
         address: String,
-        /// The innermost reason.
+        /// The message of the root cause.
         cause: String,
-        /// All of it.
+        /// The full transport error.
         #[source]
         source: tonic::transport::Error,
     },
 }
 
-/// Connects to `address` (host:port) as whoever `live` says we are.
+/// Connects to `address` (host:port) with the credentials in `live`.
 ///
 /// # Errors
-/// When nobody answers within [`CONNECT_TIMEOUT`], or not whom we expect.
+/// Fails if there is no response within [`CONNECT_TIMEOUT`], or the server does not match `expect`.
 pub async fn dial(address: &str, expect: Expect, live: &LiveCredentials) -> Result<Channel, DialError> {
     connect(address, live.dial_config(expect)).await
 }
 
-/// As [`dial`], but connects at the first call. The first call's error names what is wrong.
+/// Like [`dial`], but connects on the first call, which also returns any connection error.
 #[must_use]
 pub fn dial_lazy(address: &str, expect: Expect, live: &LiveCredentials) -> Channel {
     let tls = TlsConnector::from(live.dial_config(expect));
@@ -78,26 +78,29 @@ pub fn dial_lazy(address: &str, expect: Expect, live: &LiveCredentials) -> Chann
     }))
 }
 
-/// A lazy channel that fails to connect says so only after this: a host that refuses connections at once must not make
-/// its callers spin.
+/// Delay before a lazy channel reports a connection failure, so that callers do not spin on a host that
+/// refuses connections immediately.
 const FAILED_PAUSE: Duration = Duration::from_millis(50);
 
-/// A manager's channel for somebody who holds a join token, and what the handshake proved.
+/// A channel to a manager that was verified against a join token, with the results of the handshake.
 #[derive(Debug)]
 pub struct Pinned {
-    /// To a manager of the token's cluster.
+    /// The channel to the manager.
     pub channel: Channel,
-    /// The root whose digest the token carries.
+    /// The root certificate that matches the token's digest.
     pub root: Root,
-    /// The cluster.
+    /// The manager's cluster.
     pub cluster: ClusterId,
 }
 
-/// Connects to a manager whose root certificate has this digest. Until the handshake is done, nothing is sent; when the
-/// digest does not match, nothing ever is. `sibling` are the credentials of the host's other daemon, if it has any.
+/// Connects to a manager and verifies its root certificate against `digest`. No request is sent unless that
+/// succeeds.
+///
+/// `sibling` holds the credentials of the host's other daemon, if any, which are presented as the client
+/// certificate.
 ///
 /// # Errors
-/// As [`dial`].
+/// Same as [`dial`].
 pub async fn dial_pinned(
     address: &str,
     digest: Digest,
@@ -121,10 +124,10 @@ pub async fn dial_pinned(
     })
 }
 
-/// A daemon's own socket.
+/// Connects to a daemon's Unix socket.
 ///
 /// # Errors
-/// When nobody listens on it.
+/// Fails if no process is listening on it.
 #[cfg(unix)]
 pub async fn dial_local(socket: &Path) -> Result<Channel, DialError> {
     let path = socket.to_owned();
@@ -151,7 +154,8 @@ async fn connect(address: &str, config: Arc<ClientConfig>) -> Result<Channel, Di
 }
 
 fn endpoint() -> Endpoint {
-    // The scheme is plain because TLS is ours, not tonic's; the name is never resolved.
+    // The scheme is `http` because the connector does the TLS handshake instead of tonic. The host name is
+    // never resolved.
     Endpoint::from_static("http://shoal")
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE)
@@ -166,7 +170,7 @@ async fn open(address: String, tls: TlsConnector) -> io::Result<TokioIo<TlsStrea
     Ok(TokioIo::new(tls.connect(name, stream).await?))
 }
 
-/// Finds our own verifier's word in what tonic wraps around it.
+/// Converts a transport error, extracting the certificate verification error if there is one.
 fn explain(address: &str, error: tonic::transport::Error) -> DialError {
     let address = address.to_owned();
     match refusal(&error) {
@@ -179,7 +183,7 @@ fn explain(address: &str, error: tonic::transport::Error) -> DialError {
     }
 }
 
-/// The reason our verifier gave for refusing the other end, wherever in the chain of causes it is.
+/// Returns the certificate verification error in an error's source chain, if any.
 #[must_use]
 pub fn refusal(error: &(dyn std::error::Error + 'static)) -> Option<VerifyError> {
     let mut next = Some(error);

@@ -1,7 +1,17 @@
-//! The identity folder: `cluster.json`, `ca.pem`, and a certificate with its key for each daemon of the host.
+//! The identity directory, which stores a host's membership and credentials. The daemons of a host share one
+//! directory, and a CLI context uses the same layout.
 //!
-//! One folder per host, shared by its daemons; a workstation's context is such a folder too. Directories 0700, files 0600,
-//! written whole or not at all. Bound to the machine: a copy on another host is refused.
+//! ```text
+//! cluster.json     cluster id, node id, machine-id digest, manager addresses
+//! former.json      the previous membership, after the host has left
+//! ca.pem           the most recently saved root certificates
+//! ROLE.crt         certificate followed by its roots (ROLE: agent, manager or operator)
+//! ROLE.key         private key
+//! ROLE.key.next    new private key, while credentials are being replaced
+//! ```
+//!
+//! The directory has mode 0700 and files have mode 0600. Each file is written atomically. A node's identity
+//! is bound to its machine-id, so a copy on another host is rejected.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -16,43 +26,43 @@ use super::name::{Identity, Role};
 use crate::digest::Digest;
 use crate::id::{ClusterId, NodeId};
 
-/// The format this program writes and the newest it reads.
+/// The format version that this build writes, and the newest that it reads.
 pub const FORMAT: u32 = 1;
-/// Addresses of managers kept, at most.
+/// Maximum number of manager addresses saved.
 pub const MANAGERS_MAX: usize = 32;
 
 const CLUSTER_FILE: &str = "cluster.json";
 const FORMER_FILE: &str = "former.json";
 const ROOT_FILE: &str = "ca.pem";
 
-/// The folder cannot be used.
+/// An error from reading or writing the identity directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
-    /// The file system said no.
+    /// A file system operation failed.
     #[error("{path}: {source}")]
     Io {
-        /// Which file.
+        /// The affected file.
         path: PathBuf,
-        /// What it said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// `cluster.json` is damaged.
+    /// A JSON file cannot be parsed.
     #[error("{path} is damaged: {source}")]
     Damaged {
-        /// Which file.
+        /// The damaged file.
         path: PathBuf,
-        /// Where.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// A newer program wrote it.
+    /// A newer release wrote the file.
     #[error("{path} has format {found}, this program knows up to {FORMAT}: upgrade it")]
     Newer {
-        /// Which file.
+        /// The affected file.
         path: PathBuf,
-        /// What it says.
+        /// The file's format version.
         found: u32,
     },
-    /// Copied from another machine.
+    /// The identity belongs to a host with a different machine-id.
     #[error(
         "the identity in {path} belongs to another machine: it was copied, or this machine's id changed. To join as a new \
          node, run `systemctl stop shoal-agent shoal-manager; rm -rf {}/{{identity,agent,manager}}`, start the daemons, and \
@@ -60,85 +70,85 @@ pub enum FolderError {
         path.parent().unwrap_or(path).display()
     )]
     OtherMachine {
-        /// The folder.
+        /// The identity directory.
         path: PathBuf,
     },
-    /// A certificate cannot be read.
+    /// A certificate cannot be parsed.
     #[error("{path}: {source}")]
     Certificate {
-        /// Which file.
+        /// The certificate file.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         source: MalformedCertificate,
     },
-    /// A key cannot be read.
+    /// A private key cannot be parsed.
     #[error("{path}: {source}")]
     Key {
-        /// Which file.
+        /// The key file.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         source: KeyError,
     },
-    /// The files do not go together.
+    /// The roots, certificate and key do not match.
     #[error("{path}: {source}")]
     Mismatch {
-        /// The folder.
+        /// The identity directory.
         path: PathBuf,
-        /// What does not fit.
+        /// The validation error.
         source: CredentialsError,
     },
 }
 
-/// `cluster.json`: which cluster, which node, where its managers are.
+/// The contents of `cluster.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
-    /// Format of the folder.
+    /// The directory's format version.
     pub format: u32,
-    /// The cluster.
+    /// The cluster id.
     pub cluster: ClusterId,
-    /// The node; none for an operator.
+    /// The node id. `None` for an operator.
     pub node: Option<NodeId>,
-    /// SHA-256 of the machine-id; none for an operator.
+    /// SHA-256 of the machine-id. `None` for an operator.
     pub machine: Option<Digest>,
-    /// host:port of the managers last heard of.
+    /// The last known manager addresses (host:port).
     pub managers: Vec<String>,
 }
 
-/// What remains when a membership has ended: `init` refuses where this is found, until `--reset`.
+/// The record of a membership that has ended. While it exists, `init` requires `--reset`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Former {
-    /// Format of the folder.
+    /// The directory's format version.
     pub format: u32,
-    /// The cluster that was.
+    /// The previous cluster id.
     pub cluster: ClusterId,
-    /// The node that was.
+    /// The previous node id.
     pub node: Option<NodeId>,
 }
 
-/// The folder.
+/// A handle to an identity directory.
 #[derive(Debug, Clone)]
 pub struct Folder {
     path: PathBuf,
 }
 
 impl Folder {
-    /// Names the folder; nothing is read or made.
+    /// Creates the handle without accessing the file system.
     #[must_use]
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The membership written here, if there is one. `machine` is this host's digest; none where the host has no machine-id
-    /// or the folder is an operator's.
+    /// Reads the membership, if there is one. `machine` is the digest of this host's machine-id, or `None`
+    /// for an operator or a host without a machine-id.
     ///
     /// # Errors
-    /// When the file cannot be read, is damaged or newer, or was copied from another machine.
+    /// Fails if the file is unreadable, damaged, too new or from another machine.
     pub fn membership(&self, machine: Option<Digest>) -> Result<Option<Membership>, FolderError> {
         let Some(found) = self.read_json::<Membership>(CLUSTER_FILE)? else {
             return Ok(None);
@@ -152,20 +162,20 @@ impl Folder {
         }
     }
 
-    /// Writes the membership.
+    /// Writes the membership, keeping at most `MANAGERS_MAX` manager addresses.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if the file cannot be written.
     pub fn write_membership(&self, membership: &Membership) -> Result<(), FolderError> {
         let mut membership = membership.clone();
         membership.managers.truncate(MANAGERS_MAX);
         self.write_json(CLUSTER_FILE, &membership)
     }
 
-    /// The membership that ended here, if one did.
+    /// Reads the previous membership, if there is one.
     ///
     /// # Errors
-    /// When the file cannot be read or is damaged.
+    /// Fails if the file is unreadable, damaged or too new.
     pub fn former(&self) -> Result<Option<Former>, FolderError> {
         let Some(former) = self.read_json::<Former>(FORMER_FILE)? else {
             return Ok(None);
@@ -174,18 +184,19 @@ impl Folder {
         Ok(Some(former))
     }
 
-    /// The credentials of the daemon (or operator) with this role, if it has any.
+    /// Reads the credentials for `role`. Returns `None` if it has no certificate.
     ///
     /// # Errors
-    /// When a file is missing, damaged, or does not go with the others.
+    /// Fails if another required file is missing, a file is damaged, or the files do not match.
     pub fn credentials(&self, role: Role) -> Result<Option<Credentials>, FolderError> {
         self.credentials_with(role, Vec::new())
     }
 
-    /// The same, where the key may be among some that were kept elsewhere.
+    /// Like `credentials`, but first looks for the private key in `keys`. Used with autolock, which stores
+    /// the key elsewhere.
     ///
     /// # Errors
-    /// As [`Folder::credentials`].
+    /// Same as [`Folder::credentials`].
     pub fn credentials_with(
         &self,
         role: Role,
@@ -215,51 +226,51 @@ impl Folder {
             })
     }
 
-    /// The root certificates that were written last, if there are any.
+    /// Reads the most recently saved root certificates, if any.
     ///
     /// # Errors
-    /// When they cannot be read.
+    /// Fails if the file is unreadable or malformed.
     pub fn roots(&self) -> Result<Option<Roots>, FolderError> {
         let path = self.path.join(ROOT_FILE);
         let Some(pem) = read(&path)? else { return Ok(None) };
         Roots::from_pem(&pem).map_err(|source| FolderError::Certificate { path, source })
     }
 
-    /// Whether this role has a certificate here.
+    /// Returns whether `role` has a certificate file.
     #[must_use]
     pub fn has_certificate(&self, role: Role) -> bool {
         self.certificate_file(role).exists()
     }
 
-    /// Whether this role has a certificate here, and its key elsewhere.
+    /// Returns whether `role` has a certificate file but no key file, as with autolock.
     #[must_use]
     pub fn lacks_key(&self, role: Role) -> bool {
         self.has_certificate(role) && !self.key_file(role).exists()
     }
 
-    /// Takes away the key of this role, which is kept elsewhere from now on.
+    /// Deletes the key files of `role`, after its key has been stored elsewhere.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if a file cannot be deleted.
     pub fn remove_key(&self, role: Role) -> Result<(), FolderError> {
         remove(&self.key_file(role))?;
         remove(&self.next_key_file(role))
     }
 
-    /// Brings that key back.
+    /// Writes the key file, reversing `remove_key`.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if the file cannot be written.
     pub fn write_key(&self, credentials: &Credentials) -> Result<(), FolderError> {
         let path = self.key_file(credentials.identity().role());
         self.write(&path, credentials.key().to_pem().as_bytes())
     }
 
-    /// Writes a certificate for the key that there is. Its roots lie in the same file: the daemons of a host learn of
-    /// another root each in its own time.
+    /// Writes a certificate for the existing key. The roots are also appended to the certificate file,
+    /// because the daemons of a host learn of a new root at different times.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if a file cannot be written.
     pub fn write_certificate(&self, credentials: &Credentials) -> Result<(), FolderError> {
         let roots = credentials.roots().to_pem();
         self.write(&self.path.join(ROOT_FILE), roots.as_bytes())?;
@@ -270,10 +281,10 @@ impl Folder {
         )
     }
 
-    /// Writes credentials. A crash in between leaves the old ones or the new ones, never half of each.
+    /// Writes a certificate and its key. After a crash, a reader finds either the old pair or the new pair.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if a file cannot be written.
     pub fn write_credentials(&self, credentials: &Credentials) -> Result<(), FolderError> {
         let role = credentials.identity().role();
         let next = self.next_key_file(role);
@@ -282,11 +293,11 @@ impl Folder {
         self.rename(&next, &self.key_file(role))
     }
 
-    /// Ends the membership of one role: its certificate and key go. When no daemon is left, the membership goes too and is
-    /// remembered as a former one.
+    /// Deletes the certificate and key of `role`. If no daemon has a certificate left, also deletes the
+    /// membership and records it as the previous one.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if a file cannot be read, written or deleted.
     pub fn forget(&self, role: Role) -> Result<(), FolderError> {
         remove(&self.certificate_file(role))?;
         self.remove_key(role)?;
@@ -308,18 +319,18 @@ impl Folder {
         remove(&self.path.join(ROOT_FILE))
     }
 
-    /// Forgets that there ever was a membership: the operator said `--reset`.
+    /// Deletes the record of the previous membership, as `--reset` does.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if the file cannot be deleted.
     pub fn forget_former(&self) -> Result<(), FolderError> {
         remove(&self.path.join(FORMER_FILE))
     }
 
-    /// Writes a whole identity: membership and credentials.
+    /// Writes the credentials and the membership, and deletes the record of a previous membership.
     ///
     /// # Errors
-    /// When the file system says no.
+    /// Fails if a file cannot be written or deleted.
     pub fn write_identity(
         &self,
         credentials: &Credentials,
@@ -347,7 +358,7 @@ impl Folder {
         {
             return Ok(key);
         }
-        // A crash between the two renames of a renewal: the certificate is new, its key has not moved yet.
+        // Complete a renewal that crashed after replacing the certificate but before renaming the key.
         if let Some(key) = read_key(&next)?
             && key.public_digest() == certificate.key()
         {
@@ -399,7 +410,7 @@ impl Folder {
             source,
         };
         make_folder(&self.path).map_err(failed)?;
-        // Two daemons share the folder, and may write the same file at the same time.
+        // Include the PID, because both daemons may write the same file concurrently.
         let temporary = path.with_added_extension(format!("{}.tmp", std::process::id()));
         write_private(&temporary, content).map_err(failed)?;
         self.rename(&temporary, path)
@@ -415,7 +426,7 @@ impl Folder {
     }
 }
 
-/// The file names: what a host calls its daemons.
+/// Returns the base name of a role's certificate and key files.
 const fn stem(role: Role) -> &'static str {
     match role {
         Role::Worker => "agent",

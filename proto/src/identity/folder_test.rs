@@ -55,7 +55,8 @@ fn a_renewal_cut_off_between_its_renames_is_finished_by_the_next_reader() {
     let next = ca.issue(Subject::Worker(node(1)));
     let old_key = fs::read(place.path().join("agent.key")).unwrap();
     folder.write_credentials(&next).unwrap();
-    // As it was before the last rename: the new certificate, the old key, the new key beside it.
+    // Recreate the state before the last rename: the new certificate, the old key, and the new key in
+    // `.next`.
     fs::rename(
         place.path().join("agent.key"),
         place.path().join("agent.key.next"),

@@ -1,7 +1,7 @@
-//! A call that one manager passes on to the leader keeps its caller: written here into a header, read back by the layer.
+//! The header that carries the original caller when a manager forwards a request to the leader.
 //!
-//! The header is believed from a manager only, and what it names is judged by the call table again: a manager that passes
-//! a call on lends it no rights of its own.
+//! The header is trusted only from a manager. The leader authorizes the original caller again, so forwarding
+//! does not grant the manager's permissions.
 
 use std::fmt::Write as _;
 
@@ -13,11 +13,12 @@ use super::signed_at::SignedAt;
 use crate::digest::Digest;
 use crate::id::ClusterId;
 
-/// The header's name.
+/// The name of the header.
 pub const FORWARDED_FOR: &str = "shoal-forwarded-for";
 
 impl Caller {
-    /// What a manager writes into [`FORWARDED_FOR`] when it passes this caller's call on. Empty fields are `-`.
+    /// Encodes this caller as a [`FORWARDED_FOR`] value. Fields are separated by spaces, and absent fields
+    /// are `-`.
     #[must_use]
     pub fn to_forwarded(&self) -> MetadataValue<Ascii> {
         let mut text = String::new();
@@ -43,7 +44,7 @@ impl Caller {
     }
 }
 
-/// Reads the header, on behalf of manager `via` of `cluster`.
+/// Parses a header that the manager `via` sent. Returns `None` if it is malformed.
 pub(super) fn parse(text: &str, cluster: ClusterId, via: &Identity) -> Option<Caller> {
     let fields: Vec<&str> = text.split(' ').collect();
     let &[kind, id, key, validity, address, signed_at] = fields.as_slice() else {

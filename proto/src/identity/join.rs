@@ -1,6 +1,7 @@
-//! The joiner's half of getting a certificate: check the authority, send the token, keep what comes back.
+//! The client side of certificate issuance and renewal, for agents, managers and operators.
 //!
-//! The same for agents, managers and operators. Nothing here writes to disk.
+//! A join verifies the manager against the token's root digest, sends the token with a signing request, and
+//! validates the returned certificate. The caller saves the result to disk.
 
 use tonic::transport::Channel;
 
@@ -15,38 +16,38 @@ use crate::digest::Digest;
 use crate::id::ClusterId;
 use crate::{level, wire};
 
-/// No certificate came of it.
+/// An error from requesting or renewing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The token is for something else.
+    /// The token is for a different role.
     #[error(
         "this is the {found} token, the {needed} token is needed: `shoal cluster join-token {needed}` prints it"
     )]
     WrongToken {
-        /// What it is for.
+        /// The token's role.
         found: Role,
-        /// What is joining.
+        /// The role that is joining.
         needed: Role,
     },
-    /// Nobody answers, or the wrong one.
+    /// The manager is unreachable or cannot be verified.
     #[error(transparent)]
     Dial(#[from] DialError),
-    /// The manager says no.
+    /// The manager rejected the request.
     #[error("{}", .0.message())]
     Refused(#[from] tonic::Status),
-    /// No key.
+    /// The private key cannot be generated or used.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// The answer is no certificate.
+    /// The response contains a malformed certificate.
     #[error("the manager's answer: {0}")]
     Malformed(#[from] MalformedCertificate),
-    /// The answer does not fit what was asked.
+    /// The returned certificate does not match the key or the roots.
     #[error("the manager's answer: {0}")]
     Mismatch(#[from] CredentialsError),
-    /// The answer is for another role or cluster.
+    /// The returned certificate is for another role or cluster.
     #[error("the manager's answer is a certificate of {0}, which was not asked for")]
     Other(super::name::Identity),
-    /// An agent was asked to reconnect to a cluster that is not its own.
+    /// An agent tried to reconnect to a different cluster.
     #[error(
         "this host is a node of cluster {own}, and that manager belongs to cluster {found}: to move the host there and remove \
          its tasks, run `shoal-agent join --reset`"
@@ -59,36 +60,38 @@ pub enum JoinError {
     },
 }
 
-/// What the joiner says of itself.
+/// The information that a joining host or operator sends about itself.
 #[derive(Debug, Clone, Default)]
 pub struct Applicant {
-    /// The host's name, or the operator's name to show.
+    /// The hostname, or the operator's display name.
     pub hostname: String,
-    /// See [`super::machine_digest`].
+    /// Digest of the machine-id. See [`super::machine_digest`].
     pub machine: Option<Digest>,
-    /// Node labels.
+    /// Initial node labels.
     pub labels: Vec<(String, String)>,
-    /// host:port where a manager will be reached; empty for others.
+    /// A manager's address (host:port). Empty for other roles.
     pub advertise: String,
 }
 
-/// What came of it.
+/// The result of a join or renewal.
 #[derive(Debug)]
 pub struct Joined {
-    /// Our new identity.
+    /// The new credentials.
     pub credentials: Credentials,
-    /// host:port of all managers.
+    /// Addresses (host:port) of all managers.
     pub managers: Vec<String>,
-    /// To show to the operator.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
 }
 
-/// Gets a first certificate for `role` from the manager at `address`. `sibling` are the credentials of the host's other
-/// daemon, if it is a member already: then both are one node.
+/// Requests a first certificate for `role` from the manager at `address`.
+///
+/// If the host's other daemon is already a member, pass its credentials as `sibling`, so that both get the
+/// same node id.
 ///
 /// # Errors
-/// When the token is for another role, the manager's authority is not the token's (then the token was not sent), or the
-/// manager refuses.
+/// Fails if the token is for another role, the manager's CA does not match the token, or the manager rejects
+/// the request. The token is sent only if the CA matches.
 pub async fn join(
     address: &str,
     token: &JoinToken,
@@ -106,10 +109,11 @@ pub async fn join(
     Ok(joined)
 }
 
-/// As [`join`], through a manager that is believed already. One that is asked on its own socket vouches for its host.
+/// Like [`join`], but over a channel to a manager that is already trusted. On its Unix socket, a manager
+/// treats the caller as its own node.
 ///
 /// # Errors
-/// When the token is for another role, or the manager refuses.
+/// Fails if the token is for another role or the manager rejects the request.
 pub async fn join_through(
     channel: Channel,
     token: &JoinToken,
@@ -122,11 +126,12 @@ pub async fn join_through(
     request_certificate(channel, request, key, role).await
 }
 
-/// Gets a new certificate for an agent's existing node id and key, from a manager that may not trust its current one: a
-/// restored cluster knows neither the nodes that joined nor the CA that was created after the backup.
+/// Requests a new certificate for an agent's existing node id and key, from a manager that may not trust the
+/// current certificate. A restored cluster does not know the nodes that joined, or a CA that was created,
+/// after the backup.
 ///
 /// # Errors
-/// When the manager belongs to another cluster, or refuses.
+/// Fails if the manager belongs to another cluster or rejects the request.
 pub async fn reconnect(
     address: &str,
     token: &JoinToken,
@@ -196,21 +201,22 @@ async fn request_certificate(
     })
 }
 
-/// Gets a fresh certificate over `channel`, which was dialled as `current`. The key is kept: it is what the state knows us
-/// by, should the answer be lost.
+/// Renews a certificate over `channel`, which must be authenticated with `current`. The key is reused, so
+/// that it still matches the one on record if the response is lost.
 ///
 /// # Errors
-/// When the manager refuses.
+/// Fails if the manager rejects the request.
 pub async fn renew(channel: Channel, current: &Credentials) -> Result<Joined, JoinError> {
     let mut client = wire::ca_client::CaClient::new(channel);
     let answer = client.renew_certificate(renewal(current, current.key())?).await?;
     accept_renewal(current, current.key(), answer.into_inner())
 }
 
-/// The question of [`renew`], for the same key or another. It confirms the roots of `current`, which must be on the disk.
+/// Builds the request for [`renew`], for the current key or a new one. The request confirms the roots of
+/// `current`, so they must already be saved to disk.
 ///
 /// # Errors
-/// When the key cannot sign.
+/// Fails if the key cannot sign the request.
 pub fn renewal(current: &Credentials, key: &PrivateKey) -> Result<wire::RenewCertificateRequest, KeyError> {
     Ok(wire::RenewCertificateRequest {
         csr: key.request()?,
@@ -219,10 +225,10 @@ pub fn renewal(current: &Credentials, key: &PrivateKey) -> Result<wire::RenewCer
     })
 }
 
-/// What its answer makes of `current`.
+/// Validates a renewal response and returns the new credentials.
 ///
 /// # Errors
-/// When the answer is not for that key and cluster.
+/// Fails if the certificate does not match `key` or the cluster of `current`.
 pub fn accept_renewal(
     current: &Credentials,
     key: &PrivateKey,
@@ -247,7 +253,8 @@ fn check_role(token: &JoinToken, needed: Role) -> Result<(), JoinError> {
     }
 }
 
-/// Whoever answers has proved to be a manager of the cluster, and says whom to believe from now on.
+/// Builds credentials from an issued certificate. The roots in the response are trusted, because the server
+/// has authenticated as a manager of the cluster.
 fn accept_issued(key: PrivateKey, issued: &wire::Issued) -> Result<Credentials, JoinError> {
     let certificate = Certificate::from_der(&issued.certificate)?;
     let roots = match Roots::from_pem(&issued.roots)? {
