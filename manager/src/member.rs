@@ -1,4 +1,5 @@
-//! One membership as the daemon lives it: begin, take orders, notice its end.
+//! The lifecycle of one cluster membership: starts the manager (init, join or restart), handles commands from
+//! the local socket, and detects when the membership ends.
 
 use std::time::Duration;
 
@@ -19,38 +20,39 @@ use crate::place::{Fate, ask_around, ask_in, is_final, is_led, is_superseded, le
 use crate::raft::RaftHandle;
 use crate::recovery;
 
-/// Between two tries to get into the group, or to hear from it.
+/// Delay between attempts to join the Raft group.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How long whoever typed `join` waits.
+/// How long the `join` command waits for the manager to join the Raft group.
 const JOIN_PATIENCE: Duration = Duration::from_secs(90);
-/// So often in a row it must be said that the membership has ended, where this manager cannot see it for itself.
+/// Consecutive "removed" or "superseded" responses after which a joining manager accepts its eviction. It has
+/// no log in which to verify them.
 const DENIALS: u32 = 5;
-/// How often the other managers are asked whether this one still belongs.
+/// Interval for checking with the other managers that this one is still a member.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// How often where there is reason for doubt: nobody leads, or this manager is not in the group.
+/// Shorter check interval, used while no leader is known or this manager is not in the Raft group.
 const ASK_IN_DOUBT: Duration = Duration::from_secs(2);
-/// Between two looks at all this.
+/// Interval for polling the local membership state.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// How a membership ends.
+/// The reason why a membership run ended.
 pub(crate) enum Ended {
-    /// The daemon stops; the membership goes on.
+    /// The daemon is shutting down. The host remains a member.
     Stopped,
-    /// The others ended it.
+    /// The node was removed from the cluster.
     Removed,
-    /// It was given up in order, or taken away: wait for the next.
+    /// The manager left or was demoted. The daemon deletes its state and waits for the next command.
     Left(Answer<Vec<String>>),
-    /// It was given up for another.
+    /// The manager abandons this membership to run a new join.
     Rejoin(JoinOrder, Answer<Outcome>),
-    /// It starts again, without the other managers; its closed log knows how it is locked.
+    /// The manager restarts as the only member. The stopped handle supplies the unlock key for the restart.
     Recover(RaftHandle, Answer<()>),
-    /// A founding failed before there was a cluster.
+    /// `init` failed before the cluster existed.
     NotFounded,
-    /// A join was refused for good.
+    /// The join was rejected or timed out.
     NotJoined,
 }
 
-/// Runs one membership.
+/// Starts the manager, runs it until the membership ends or the daemon shuts down, and stops it.
 pub(crate) async fn run(daemon: &Daemon, begin: Begin, orders: &mut Orders) -> Result<Ended, DaemonError> {
     let (manager, joining) = match begin {
         Begin::Found {
@@ -114,7 +116,7 @@ pub(crate) async fn run(daemon: &Daemon, begin: Begin, orders: &mut Orders) -> R
     ended
 }
 
-/// A manager that is not in the group yet.
+/// The state of a manager that has not joined the Raft group yet.
 struct Joining {
     membership: Membership,
     advertise: String,
@@ -146,7 +148,7 @@ async fn finish_founding(
     advertise: &str,
 ) -> Result<(), StartError> {
     manager.found(founded, advertise).await?;
-    // Last: with an identity on disk there is a cluster behind it.
+    // Store the identity last, so that an identity on disk implies that the cluster exists.
     Ok(daemon.home.keep(&founded.credentials, &[advertise.to_owned()])?)
 }
 
@@ -222,16 +224,16 @@ fn end_by(fate: &Fate) -> Ended {
     }
 }
 
-/// Whether a manager got into the group.
+/// The result of joining the Raft group.
 enum Entered {
     Within,
-    /// Whoever typed `join` was told why not: the host is as it was before.
+    /// The `join` command has received the error. The daemon deletes the partial state.
     Refused,
-    /// The others ended this membership while it had no log.
+    /// The node was removed or demoted while this manager had no log.
     Ended(Fate),
 }
 
-/// Gets into the group, where this manager is not in it yet.
+/// Joins the Raft group, with retries, unless this manager is already a member.
 async fn enter(daemon: &Daemon, manager: &Manager, joining: Option<Joining>) -> Entered {
     let Some(Joining {
         membership,
@@ -259,7 +261,7 @@ async fn enter(daemon: &Daemon, manager: &Manager, joining: Option<Joining>) -> 
             answer_with(answer, Err(refused));
             return Entered::Refused;
         }
-        // Not at once: a manager that lags may not know a new one's key yet.
+        // One denial is not enough: a lagging manager may not know a new manager's key yet.
         let fate = fate_of(&refused);
         denied = if fate.is_some() { denied + 1 } else { 0 };
         if let (Some(fate), DENIALS..) = (fate, denied) {
@@ -274,7 +276,7 @@ async fn enter(daemon: &Daemon, manager: &Manager, joining: Option<Joining>) -> 
     Entered::Within
 }
 
-/// What a refusal says of the membership itself.
+/// Returns the eviction that an error response reports, if any.
 fn fate_of(refused: &Status) -> Option<Fate> {
     if is_removed(refused) {
         return Some(Fate::Removed);
@@ -282,10 +284,10 @@ fn fate_of(refused: &Status) -> Option<Fate> {
     is_superseded(refused).then_some(Fate::Demoted)
 }
 
-/// Waits until a leader is known, and says that all is well.
+/// Waits until a leader is known, then publishes the running phase.
 async fn show_running(daemon: &Daemon, manager: &Manager) -> Membership {
     let mut leadership = manager.raft.leadership();
-    // Ends only with the log itself, which the caller watches.
+    // The wait fails only when Raft stops, which the caller handles.
     let known = leadership.wait_for(|now| now.leader.is_some()).await.is_ok();
     let here = keep_addresses(daemon, manager);
     if known {
@@ -295,7 +297,7 @@ async fn show_running(daemon: &Daemon, manager: &Manager) -> Membership {
     here
 }
 
-/// Writes down where the managers are, so that they are found again after a restart.
+/// Stores the managers' addresses, so that this manager can reach them after a restart.
 fn keep_addresses(daemon: &Daemon, manager: &Manager) -> Membership {
     let here = daemon.home.membership(&manager.live.load(), manager.managers());
     if !here.managers.is_empty()
@@ -306,11 +308,13 @@ fn keep_addresses(daemon: &Daemon, manager: &Manager) -> Membership {
     here
 }
 
-/// Completes when the membership was ended by others.
+/// Returns when this manager has been removed or demoted. Until then, keeps the stored manager addresses and
+/// the daemon's status up to date.
 async fn watch_fate(daemon: &Daemon, manager: &Manager) -> Fate {
     let mut asked = Instant::now();
     let mut managers = Vec::new();
-    // One that catches up passes through times in which its node had another manager, or none.
+    // Ignore `Superseded` while catching up: the log replays past states in which this node had another
+    // manager, or none.
     let mut caught_up = manager.raft.has_group();
     loop {
         match manager.standing() {
@@ -344,7 +348,7 @@ async fn watch_fate(daemon: &Daemon, manager: &Manager) -> Fate {
     }
 }
 
-/// Orders to a manager that is a member.
+/// Handles a local command on a running manager. Returns `Some` if the command ends the membership.
 async fn carry_out(daemon: &Daemon, manager: &Manager, order: Order) -> Option<Ended> {
     let current = manager.live.load();
     let here = daemon.home.membership(&current, manager.managers());
@@ -354,7 +358,7 @@ async fn carry_out(daemon: &Daemon, manager: &Manager, order: Order) -> Option<E
             None
         }
         Order::Join(order, answer) if current.roots().contains(order.token.root()) => {
-            // A manager that was demoted a moment ago may not have noticed, and is promoted again.
+            // A recently demoted manager may not have noticed the demotion before it is promoted again.
             let known = matches!(manager.standing(), Standing::Superseded | Standing::Removed);
             if known || ask_around(daemon, manager).await.is_some() {
                 return Some(Ended::Rejoin(order, answer));
@@ -421,7 +425,8 @@ async fn order_recovery(daemon: &Daemon, manager: &Manager, order: RecoverOrder)
     recovery::order(&dir, &plan.survivor).map_err(|error| format!("{}: {error}", dir.display()))
 }
 
-/// The other cluster's id, where its manager answers.
+/// Describes the cluster of a join command: by id if its manager responds, otherwise by the token's CA
+/// digest.
 async fn name_of(order: &JoinOrder) -> String {
     match dial_pinned(&order.address, order.token.root(), None).await {
         Ok(pinned) => format!("cluster {}", pinned.cluster),

@@ -1,4 +1,4 @@
-//! What this manager is doing, as numbers for `/metrics`. Reads only.
+//! Updates the Raft and cluster gauges that `/metrics` serves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::clock::system_now;
 use crate::machine::StateMachine;
 use crate::raft::RaftHandle;
 
-/// Between two looks; scrapers look no more often.
+/// Update interval. Scrapers do not poll more often than this.
 const EVERY: Duration = Duration::from_secs(2);
 
-/// Keeps the numbers fresh until `stop`.
+/// Updates the gauges periodically until `stop` is cancelled.
 pub async fn run(
     raft: RaftHandle,
     machine: Arc<StateMachine>,

@@ -1,5 +1,5 @@
-//! Which addresses a cluster that is founded gives its nodes in the overlay: the usual ones, unless this host needs them for
-//! something else. Every node loses sight of what else has them.
+//! Chooses the overlay subnet of a new cluster. Nodes cannot reach outside addresses within that subnet, so
+//! the default is replaced if it overlaps a route or DNS resolver of this host.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -7,12 +7,14 @@ use std::net::Ipv4Addr;
 use shoal_daemon::routes;
 use shoal_proto::subnet::Subnet;
 
-/// Where the host's resolvers are named; the second is that of a resolver on the host itself.
+/// Files that list the host's resolvers. The second lists the upstream servers of systemd-resolved.
 const RESOLV_CONF: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
-/// Tried in this order after the usual one: the second is for hosts on which all of 10.0.0.0/8 leads somewhere.
+/// The first two octets of the fallback /16 subnets, in order of preference. The second suits hosts that
+/// route all of 10.0.0.0/8.
 const OTHERS: [[u8; 2]; 3] = [[10, 254], [100, 126], [172, 31]];
 
-/// Puts another subnet in the place of the usual one where this host needs that. Answers what for.
+/// Replaces `subnet` with a free fallback if it overlaps a subnet that this host uses, and returns that
+/// conflicting subnet. Leaves `subnet` unchanged if no fallback is free.
 pub fn choose(subnet: &mut Subnet) -> Option<Subnet> {
     let texts = RESOLV_CONF.map(|path| fs::read_to_string(path).unwrap_or_default());
     let resolvers: Vec<Ipv4Addr> = texts.iter().flat_map(|text| routes::resolvers(text)).collect();

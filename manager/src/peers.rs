@@ -1,7 +1,7 @@
-//! Channels to the other managers: dialled by address, believed by certificate.
+//! gRPC channels to the other managers, dialled by address and authenticated by certificate.
 //!
-//! An expired certificate of another manager is good enough when the state knows its key: a cluster that was off for longer
-//! than its certificates live finds itself again.
+//! A peer's expired certificate is accepted if the cluster state lists its key. This lets a cluster restart
+//! after being down for longer than the certificate lifetime.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 use crate::machine::StateMachine;
 use crate::raft::{Dial, DialError, Manager};
 
-/// Makes channels to managers.
+/// Opens mTLS channels to other managers.
 #[derive(Clone)]
 pub struct Peers {
     live: LiveCredentials,
@@ -26,16 +26,16 @@ impl std::fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Dials as `live`, knows keys from `machine`.
+    /// Creates a dialer that presents the `live` credentials and looks up peer keys in `machine`.
     #[must_use]
     pub fn new(live: LiveCredentials, machine: Arc<StateMachine>) -> Self {
         Self { live, machine }
     }
 
-    /// A channel of its own, that connects at the first call.
+    /// Returns a new channel, which connects on the first request.
     ///
     /// # Errors
-    /// When the manager's node id is none.
+    /// Fails if the manager's node id cannot be parsed.
     pub fn open(&self, manager: &Manager) -> Result<Channel, DialError> {
         let node = manager.node.parse().map_err(|error| DialError {
             manager: manager.clone(),

@@ -1,6 +1,6 @@
-//! This manager's place in the Raft group: asked for, asked about, given up.
+//! Client requests for this manager's Raft membership: join, check and leave.
 //!
-//! Only asks the other managers; what follows from their answers is `member`'s part.
+//! This module only sends the requests. The caller acts on the responses.
 
 use std::time::Duration;
 
@@ -13,18 +13,18 @@ use tonic::{Code, Status};
 use crate::daemon::Daemon;
 use crate::manager::Manager;
 
-/// Between two tries to leave.
+/// Delay between attempts to leave.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How long an orderly leave may take, with a change of leader in between.
+/// Timeout of a graceful leave, long enough for a leader change.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(30);
 
-/// What ends a membership from outside.
+/// The way in which the cluster ended this manager's membership.
 pub(crate) enum Fate {
     Removed,
     Demoted,
 }
 
-/// Another try would bring the same.
+/// Returns whether the error is permanent, so that a retry would fail too.
 pub(crate) fn is_final(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -32,7 +32,7 @@ pub(crate) fn is_final(status: &Status) -> bool {
     )
 }
 
-/// Asks each manager that is known, until one gives the place or refuses it for good.
+/// Sends a join request to each known manager until one accepts it or rejects it permanently.
 pub(crate) async fn ask_in(
     manager: &Manager,
     membership: &Membership,
@@ -57,7 +57,7 @@ pub(crate) async fn ask_in(
     Err(last)
 }
 
-/// Whether somebody leads, and this manager is in the group.
+/// Returns whether this manager is in the Raft group and knows a leader.
 pub(crate) fn is_led(manager: &Manager) -> bool {
     let (members, me) = (manager.raft.members(), manager.raft.id());
     let within = members
@@ -68,8 +68,11 @@ pub(crate) fn is_led(manager: &Manager) -> bool {
     within && manager.raft.leadership().borrow().leader.is_some()
 }
 
-/// A manager that was taken out of the group hears no more of the log, and does not know its leader as lost: so it asks
-/// for its place again, which it has, or is told why not. A host that has moved is found at its new address by this.
+/// Checks with the other managers that this one is still a member, by repeating the join request.
+///
+/// A manager that was removed from the group receives no more entries and does not notice that it has lost
+/// its leader. The request succeeds for a member and otherwise returns the reason. It also updates the
+/// address of a host that has moved.
 pub(crate) async fn ask_around(daemon: &Daemon, manager: &Manager) -> Option<Fate> {
     if manager.raft.leadership().borrow().am_leader() {
         return None;
@@ -104,7 +107,8 @@ pub(crate) fn is_superseded(status: &Status) -> bool {
         .is_some_and(|word| word == "superseded")
 }
 
-/// Asks the leader to be let go. A leader that is asked to let itself go hands over first, and its successor is asked.
+/// Requests removal from the Raft group, retrying while the leader is unavailable. A leader that is leaving
+/// transfers the leadership first, and the retry goes to its successor.
 pub(crate) async fn leave(manager: &Manager) -> Result<(), Status> {
     let until = Instant::now() + LEAVE_PATIENCE;
     loop {

@@ -1,7 +1,7 @@
-//! One manager goes on alone, after the majority of them is lost for good.
+//! Recovery from permanent quorum loss: one surviving manager restarts as the only member.
 //!
-//! The order is a file beside the log, carried out at the next start before any door opens: after a crash it is carried out
-//! again, and no other manager is heard in between.
+//! The request is stored as a file in the state directory and executed at the next start, before the manager
+//! accepts connections. After a crash it is executed again, and no other manager can connect in between.
 
 use std::fs;
 use std::io;
@@ -18,19 +18,20 @@ use shoal_proto::time::Timestamp;
 use crate::keeper::demoted;
 use crate::raft::{self, RaftHandle};
 
-/// How long each other manager may take to answer, and the wait between two greetings.
+/// How long to wait for each other manager to respond, and the retry interval during that wait.
 const PATIENCE: Duration = Duration::from_secs(5);
 const GREET_AGAIN: Duration = Duration::from_millis(200);
 
-/// What a recovery on this manager would do.
+/// The planned effect of a recovery on this manager.
 pub(crate) struct Plan {
-    /// The only member afterwards.
+    /// The only member after the recovery.
     pub(crate) survivor: raft::Manager,
-    /// For the operator.
+    /// A description of the plan for the operator.
     pub(crate) words: String,
 }
 
-/// Looks at the other managers. The error says why there is nothing to recover here.
+/// Probes the other managers and plans the recovery. Fails if a quorum is reachable or this manager has not
+/// finished joining.
 pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<Plan, String> {
     let voters = raft.members().voters;
     let survivor = voters.iter().find(|voter| voter.raft_id == raft.id());
@@ -76,7 +77,8 @@ pub(crate) async fn plan(raft: &RaftHandle, state: &State) -> Result<Plan, Strin
     })
 }
 
-/// One greeting that is lost must not make two clusters.
+/// Returns whether `other` responds before the timeout. Retries, because a single lost request must not cause
+/// a split brain.
 async fn is_there(raft: &RaftHandle, other: &raft::Manager) -> bool {
     let greeted = async {
         while !raft.greet(other).await {
@@ -86,12 +88,12 @@ async fn is_there(raft: &RaftHandle, other: &raft::Manager) -> bool {
     tokio::time::timeout(PATIENCE, greeted).await.is_ok()
 }
 
-/// Writes the order down.
+/// Stores the recovery request durably.
 pub(crate) fn order(state_dir: &Path, survivor: &raft::Manager) -> io::Result<()> {
     raft::write_whole(&path_in(state_dir), &serde_json::to_vec(survivor)?)
 }
 
-/// The survivor, while an order is not carried out.
+/// Returns the survivor of a pending recovery request, if there is one.
 pub(crate) fn ordered(state_dir: &Path) -> io::Result<Option<raft::Manager>> {
     match fs::read(path_in(state_dir)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -99,14 +101,16 @@ pub(crate) fn ordered(state_dir: &Path) -> io::Result<Option<raft::Manager>> {
     }
 }
 
-/// Strikes the order off, durably: it must not come back when there are other managers again.
+/// Deletes the recovery request durably. It must not reappear after new managers have joined.
 pub(crate) fn done(state_dir: &Path) -> io::Result<()> {
     fs::remove_file(path_in(state_dir))?;
     raft::sync_dir_of(&path_in(state_dir))
 }
 
-/// A new incarnation of the cluster, in which nobody manages but `survivor`. That one is known by the `key` it has: the
-/// entry that brought it may be lost with the others.
+/// Returns the changes that start a new incarnation of the cluster and demote all managers except `survivor`.
+///
+/// Also records `key` as the survivor's key, because the entry that recorded it may have been lost with the
+/// other managers.
 pub(crate) fn first_group(state: &State, survivor: NodeId, key: Digest, now: Timestamp) -> Group {
     let mut group = Group::new();
     for node in state

@@ -1,8 +1,8 @@
 //! Starts a cluster from a backup, with this host as its only manager.
 //!
-//! The restored state is the backup's, with one more entry applied. That entry adds this manager, demotes the old ones, marks
-//! all nodes as down until they reconnect, and pauses scheduling. The state is written as a Raft snapshot, and the identity
-//! last: a restore that is interrupted leaves a host that belongs to no cluster.
+//! The restored state is the backup plus one entry. That entry adds this manager, demotes the old ones, marks
+//! all nodes as down until they reconnect, and pauses scheduling. The state is written as a Raft snapshot.
+//! The identity is written last, so an interrupted restore leaves a host that belongs to no cluster.
 
 use shoal_core::ids::IdSource;
 use shoal_core::state::{Change, Group, LEVEL, Proposal, State};
@@ -25,7 +25,7 @@ use crate::raft::{self, RaftConfig};
 use anyhow::{Context as _, anyhow, bail};
 use std::path::Path;
 
-/// Restores the backup into `state_dir`. Returns the new identity, unless it is a dry run.
+/// Restores the backup into `state_dir`. Returns the outcome and, except in a dry run, the new identity.
 pub(crate) async fn restore(
     home: &Home,
     state_dir: &Path,
@@ -143,7 +143,7 @@ fn prepare(
     })
 }
 
-/// The node of this host's agent if it has one, and otherwise a new node.
+/// Returns the node of this host's agent, or a new node if the host has no agent membership.
 fn own_node(home: &Home, state: &State, backup: &Cluster, now: Timestamp) -> anyhow::Result<Node> {
     let Some(membership) = home.folder.membership(home.machine)? else {
         return Ok(first_node(home, IdSource::from_entropy(rand::random()).node(now)));
@@ -188,10 +188,11 @@ fn restored_cluster(state: &State, backup: &Cluster, backup_at: Timestamp, now: 
         Some(Recovery::Purged) | None => state.newest_time(),
     };
     Cluster {
-        // Agents follow the highest incarnation. The time is above any recovery, and above an earlier restore of this backup.
+        // Agents follow the highest incarnation. A timestamp is higher than that of any recovery or earlier
+        // restore of this backup.
         incarnation: now.as_ms().max(backup.incarnation + 1),
         level: LEVEL,
-        // The old managers may still be creating tasks somewhere. `shoal cluster resume` closes the gap.
+        // The old managers may still be running and creating tasks. `shoal cluster resume` closes the gap.
         recovery: Some(Recovery::Gap {
             since,
             until: Timestamp::from_ms(u64::MAX),
@@ -202,7 +203,7 @@ fn restored_cluster(state: &State, backup: &Cluster, backup_at: Timestamp, now: 
             paused: true,
         }),
         spec: ClusterSpec {
-            // The nodes may run images that the backup does not name.
+            // The nodes may run images that the backup does not reference.
             prune_images: false,
             ..backup.spec.clone()
         },

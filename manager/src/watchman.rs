@@ -1,5 +1,5 @@
-//! Keeps the log of connections that were turned away at the door: with address and cause, and at a bounded rate, because
-//! whoever knocks has proved nothing and must not fill the disk.
+//! Logs rejected connections with their address and cause. The log is rate-limited, so that unauthenticated
+//! peers cannot fill the disk.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 
 use shoal_proto::identity::{TurnedAway, Watchman};
 
-/// The bounds below are for this time.
+/// Length of the rate-limit window.
 const WINDOW: Duration = Duration::from_secs(60);
-/// Lines of one address.
+/// Maximum log lines per address and window.
 const LINES_PER_ADDRESS: u32 = 3;
-/// Lines in all.
+/// Maximum log lines per window.
 const LINES_MAX: u32 = 30;
-/// Addresses counted apart; those beyond share the count in all.
+/// Maximum number of addresses tracked per window. Further addresses count only towards the overall limit.
 const ADDRESSES_MAX: usize = 1_024;
 
-/// What was written in the current window.
+/// The line counts of the current window.
 #[derive(Debug)]
 struct Book {
     began: Instant,
@@ -26,10 +26,11 @@ struct Book {
     left_out: u64,
 }
 
-/// What to do with one line.
+/// The decision to write or suppress one log line.
 #[derive(Debug, PartialEq, Eq)]
 enum Entry {
-    /// Write it; so many were left out since the last window began.
+    /// Write the line. On the first line of a window, `left_out` is the number of lines suppressed in the
+    /// previous window.
     Write {
         left_out: u64,
     },
@@ -72,7 +73,7 @@ impl Book {
     }
 }
 
-/// Writes to the log, and counts for `/metrics`.
+/// Returns the callback that logs a rejected connection and counts it for `/metrics`.
 #[must_use]
 pub(crate) fn watchman() -> Watchman {
     let book = Mutex::new(Book::new(Instant::now()));

@@ -1,4 +1,5 @@
-//! A group of managers in one process, over loopback, for tests: started, stopped, restarted, cut off.
+//! Test bed: a Raft group in one process, connected over loopback. Managers can be stopped, restarted,
+//! partitioned and delayed.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -15,7 +16,7 @@ use super::*;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Keeps every entry; answers with how many there are.
+/// A state machine that records every entry and replies with the entry count.
 #[derive(Default)]
 pub(crate) struct Ledger {
     entries: Mutex<Vec<(u64, Vec<u8>)>>,
@@ -79,7 +80,7 @@ pub(crate) struct NetworkFaults {
     round_trip: Duration,
 }
 
-/// Plain loopback; a cut pair gets no new connections and its old ones go silent.
+/// Dials over plaintext loopback. A partitioned pair cannot open connections, and its open connections stall.
 struct Loopback {
     from: String,
     cuts: Cuts,
@@ -111,7 +112,8 @@ fn is_cut(cuts: &Cuts, a: &str, b: &str) -> bool {
     cuts.contains(&(a.to_owned(), b.to_owned())) || cuts.contains(&(b.to_owned(), a.to_owned()))
 }
 
-// Bytes pass until the pair is cut; from then on the connection is as dead as a pulled cable leaves it.
+// Relays bytes until the pair is partitioned. The connection then stalls without closing, as if the cable
+// were pulled.
 async fn relay(
     near: tokio::io::DuplexStream,
     far: tokio::net::TcpStream,
@@ -133,7 +135,7 @@ async fn relay(
     tokio::select! {
         _ = copy => {}
         () = cut => {
-            // Held open, silent, for as long as anybody may wait.
+            // Keep the connection open until pending requests have timed out.
             tokio::time::sleep(Duration::from_secs(30)).await;
         }
     }
@@ -166,7 +168,7 @@ async fn copy_delayed(
     futures::future::try_join(read, write).await.map(drop)
 }
 
-/// One manager.
+/// One manager with its data directory and gRPC server.
 pub(crate) struct Host {
     pub(crate) name: String,
     pub(crate) address: String,
@@ -240,12 +242,12 @@ impl Host {
         Ok(())
     }
 
-    /// Stops answering and ends.
+    /// Stops the gRPC server and shuts Raft down.
     pub(crate) async fn stop(&mut self) {
         self.fall().await;
     }
 
-    /// Stops answering at once; ends when the future is awaited.
+    /// Stops the gRPC server immediately. The returned future shuts Raft down.
     pub(crate) fn fall(&mut self) -> impl Future<Output = ()> + use<> {
         let running = self.running.take();
         running.iter().for_each(|r| r.serving.abort());
@@ -277,14 +279,14 @@ impl Host {
     }
 }
 
-/// Several managers.
+/// A Raft group and its simulated network.
 pub(crate) struct Group {
     pub(crate) hosts: Vec<Host>,
     pub(crate) cuts: Cuts,
 }
 
 impl Group {
-    /// Founds a group on the first and adds the others.
+    /// Starts `count` managers, initializes the group on the first and adds the others.
     pub(crate) async fn of(count: usize, adjust: impl Fn(&mut RaftConfig)) -> Self {
         let mut group = Group {
             hosts: Vec::new(),
@@ -316,11 +318,11 @@ impl Group {
         group
     }
 
-    /// The manager that may decide, once there is one that all who run agree on.
+    /// Waits until exactly one running manager is a ready leader in the highest term, and returns its index.
     pub(crate) async fn leader(&self) -> usize {
         let until = Instant::now() + PATIENCE;
         loop {
-            // One that was cut off believes in its own term for a while.
+            // A partitioned leader stays in its old term for a while.
             let term = self.running().map(|n| self.now(n).term).max();
             let decides = |n: &usize| self.now(*n).may_decide() && Some(self.now(*n).term) == term;
             let deciding: Vec<usize> = self.running().filter(decides).collect();
@@ -344,7 +346,7 @@ impl Group {
         (0..self.hosts.len()).filter(|n| self.hosts[*n].is_running())
     }
 
-    /// Proposes through whoever leads until it is accepted.
+    /// Proposes `text` to each running manager in turn until one commits it. Returns the log index.
     pub(crate) async fn write(&self, text: &str) -> u64 {
         let until = Instant::now() + PATIENCE;
         loop {
@@ -398,7 +400,7 @@ impl Group {
     }
 }
 
-/// Waits for a condition, with a deadline.
+/// Polls until the condition holds. Panics after `PATIENCE`.
 pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let until = Instant::now() + PATIENCE;
     while !holds() {

@@ -1,4 +1,4 @@
-//! Settings of the room, with where each number comes from.
+//! Raft configuration: timeouts, size limits and the snapshot policy.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::error::OpenError;
 use super::file::Layer;
 use super::types::Manager;
 
-/// An entry may not be larger than this, bytes.
+/// Maximum size of one log entry.
 pub const MAX_ENTRY_BYTES: usize = 1024 * 1024;
 
 /// Interval between heartbeats. `start::send_heartbeats` triggers them, because openraft's own interval is too long.
@@ -29,43 +29,45 @@ const ELECTION_MIN_MS: u64 = 400;
 /// election timeout have passed since the last heartbeat: 1.0 to 1.2 s.
 const ELECTION_MAX_MS: u64 = 600;
 
-/// A snapshot is made after so many entries.
+/// Default number of entries between two snapshots.
 const SNAPSHOT_ENTRIES: u64 = 10_000;
 
-/// Entries kept behind a snapshot, so that a manager that was away for a moment catches up by log.
+/// Default number of entries kept before a snapshot, so that a briefly absent manager can catch up from the
+/// log.
 const KEPT_ENTRIES: u64 = 2_000;
 
-/// Entries are dropped from the log in lots of this size.
+/// Number of entries purged from the log in one batch.
 const PURGE_ENTRIES: u64 = 256;
 
-/// A new manager takes part as soon as it lacks no more than this.
+/// Lower bound on the snapshot interval from which openraft's `replication_lag_threshold` is derived.
 const LAG_ENTRIES: u64 = 1_000;
 
-/// Where the room's files are, and how it watches its disk.
+/// The storage settings and startup options of a Raft instance.
 #[derive(Clone)]
 pub struct RaftConfig {
-    /// The room's own directory. Made if it does not exist, mode 0700.
+    /// The Raft data directory. It is created with mode 0700 if it is missing.
     pub dir: PathBuf,
-    /// The reserve, and when the disk counts as full.
+    /// The size of the disk reserve and the disk-full threshold.
     pub room: Room,
-    /// Entries after which a snapshot is made, and entries kept behind it.
+    /// The policy for snapshots and log compaction.
     pub snapshot: SnapshotRule,
-    /// Opens a directory that is locked.
+    /// The unlock key, required if the directory is under autolock.
     pub unlock: Option<UnlockKey>,
-    /// Gives up all other members: this one, whose number is taken from the log, is the whole group from now on.
+    /// Forces a new group with this manager as its only member, to recover from quorum loss. The Raft id is
+    /// taken from the log, not from this value.
     pub alone: Option<Manager>,
     pub(crate) layer: Option<Arc<dyn Layer>>,
     pub(crate) probe: Option<Probe>,
 }
 
-/// When the log is cut.
+/// The thresholds for building a snapshot and compacting the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotRule {
-    /// A snapshot is made after so many entries.
+    /// Number of entries that triggers a snapshot.
     pub entries: u64,
-    /// Entries kept behind a snapshot.
+    /// Number of entries kept in the log although the snapshot covers them.
     pub kept: u64,
-    /// A snapshot is also made after commands of so many bytes.
+    /// Total size of applied commands that also triggers a snapshot.
     pub bytes: u64,
 }
 
@@ -80,7 +82,7 @@ impl Default for SnapshotRule {
 }
 
 impl RaftConfig {
-    /// The usual settings for a directory.
+    /// Returns the default settings for a data directory.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         RaftConfig {
             dir: dir.into(),
@@ -100,15 +102,15 @@ impl RaftConfig {
             election_timeout_min: ELECTION_MIN_MS,
             election_timeout_max: ELECTION_MAX_MS,
             enable_pre_vote: Some(true),
-            // After a restart the log says who may lead, not the memory of having led.
+            // A restarted leader must win a new election instead of resuming its old term.
             enable_leader_restore: Some(false),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot.entries),
             max_in_snapshot_log_to_keep: self.snapshot.kept,
             replication_lag_threshold: self.snapshot.entries.max(LAG_ENTRIES) * 2,
             purge_batch_size: self.snapshot.entries.clamp(1, PURGE_ENTRIES),
             backoff: "50ms 100ms 200ms ...500ms".into(),
-            // What waits in it is memory. openraft's inner channels keep their own bounds: made small, two of its tasks
-            // could wait for each other.
+            // Bounds the memory of queued requests. openraft's internal channels keep their default sizes,
+            // because small ones could deadlock two of its tasks.
             api_channel_size: Some(1024),
             ..Config::default()
         };

@@ -1,19 +1,19 @@
-//! Which managers this one is in contact with. A manager is reachable if it responds to this one's requests, because
+//! Reachability of the other managers. A manager is reachable if it responds to this one's requests, because
 //! replication needs that direction.
 
 use std::time::Duration;
 
 use super::handle::{REACHABLE_WITHIN, RaftHandle};
 
-/// Without contact for this long, the quorum is lost rather than in an election.
+/// Time without contact after which the quorum counts as lost, rather than as being in an election.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(4);
 /// Extra time for a manager that has never responded, because managers often start together.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
-/// Failed checks in a row, one per second, after which an unreachable leader hands over.
+/// Number of consecutive failed checks, one per second, after which an unreachable leader steps down.
 const SHUT_IN_CHECKS: u32 = 3;
 
-/// Hands the leadership over while no other manager can connect to this one. Raft keeps such a leader, because its own
-/// requests succeed, but agents and forwarded requests cannot reach it.
+/// Transfers the leadership when no other manager can connect to this one. Raft would keep such a leader,
+/// because its own requests succeed, but agents and forwarded requests cannot reach it.
 pub(super) async fn hand_over_when_shut_in(raft: RaftHandle) {
     let mut checks = 0;
     loop {
@@ -34,7 +34,7 @@ pub(super) async fn hand_over_when_shut_in(raft: RaftHandle) {
 }
 
 impl RaftHandle {
-    /// The time since a manager last responded, or since this one started.
+    /// Returns the time since a manager last responded, or since startup if it never has.
     pub(crate) fn silence_of(&self, raft_id: u64) -> Duration {
         let links = &self.inner.links;
         match links.last_heard(raft_id) {
@@ -44,7 +44,7 @@ impl RaftHandle {
         }
     }
 
-    /// Whether a manager has recently connected to this one.
+    /// Returns whether a manager has recently sent a `Greet` request to this one.
     pub(crate) fn is_greeted_by(&self, raft_id: u64) -> bool {
         self.inner
             .links
@@ -52,7 +52,7 @@ impl RaftHandle {
             .is_some_and(|at| at.elapsed() < QUORUM_LOST_AFTER)
     }
 
-    /// Whether a manager's disk is full, as it last reported.
+    /// Returns whether a manager's disk was full at its last report.
     pub(crate) fn is_disk_full(&self, raft_id: u64) -> bool {
         if raft_id == self.inner.me {
             return self.inner.disk.full().is_some();
@@ -63,7 +63,7 @@ impl RaftHandle {
             .is_some_and(|heard| heard.disk_full)
     }
 
-    /// The time since a quorum of voters last responded.
+    /// Returns the time since a quorum of voters last responded.
     fn quorum_silence(&self) -> Duration {
         let mut silences: Vec<Duration> = self
             .members()
@@ -75,12 +75,13 @@ impl RaftHandle {
         silences.get(silences.len() / 2).copied().unwrap_or_default()
     }
 
-    /// Whether too few managers have responded for so long that no election can be expected.
+    /// Returns whether a quorum has been unreachable for so long that no election can be expected.
     pub(crate) fn is_quorum_lost(&self) -> bool {
         self.quorum_silence() > QUORUM_LOST_AFTER && self.inner.links.started.elapsed() > STARTUP_GRACE
     }
 
-    /// For how long this manager may have missed log entries although it still knows a leader. Zero while it is in contact.
+    /// Returns for how long this manager may have missed log entries although it still knows a leader.
+    /// Returns zero while it is in contact.
     pub(crate) fn isolation(&self) -> Duration {
         let links = &self.inner.links;
         let leader = self

@@ -1,7 +1,8 @@
-//! Room on the disk: a reserve that is kept, given up when the disk is full, and taken back when there is room again.
+//! Disk space monitoring. A preallocated reserve file is deleted when the disk fills up and recreated when
+//! enough space is free again.
 //!
-//! While the reserve is gone nothing new is accepted; what Raft must still write (votes, what was accepted before, a
-//! snapshot that frees space) has the reserve's room.
+//! While the reserve is released, new commands are rejected. The freed space is for the writes that Raft
+//! cannot skip: votes, entries that were already accepted, and a snapshot that lets the log shrink.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,12 +14,12 @@ use tokio::sync::watch;
 
 use super::file::sync_dir_of;
 
-/// How much is kept, and below what the disk counts as full.
+/// The size of the reserve file and the threshold at which the disk counts as full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Room {
-    /// Bytes of the reserve file.
+    /// Size of the reserve file. Defaults to 64 MiB.
     pub reserve_bytes: u64,
-    /// With less than this free, beside the reserve, the disk is full.
+    /// Minimum free space, not counting the reserve. Defaults to 16 MiB.
     pub floor_bytes: u64,
 }
 
@@ -33,25 +34,25 @@ impl Default for Room {
 
 const MIB: u64 = 1024 * 1024;
 
-/// The disk is full.
+/// Details of a full disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Full {
-    /// The directory that has no room.
+    /// The data directory on the full disk.
     pub path: PathBuf,
-    /// Bytes that must become free before writes are taken again.
+    /// Bytes that must be freed before writes are accepted again.
     pub missing_bytes: u64,
 }
 
-/// Says how many bytes are free where the directory is.
+/// Returns the free bytes on a directory's file system. Tests substitute their own.
 pub(crate) type Probe = Arc<dyn Fn(&Path) -> io::Result<u64> + Send + Sync>;
 
-/// Watches the room of one data directory.
+/// Monitors the free space of one data directory and manages its reserve file.
 pub(crate) struct Disk {
     dir: PathBuf,
     room: Room,
     probe: Probe,
     full: watch::Sender<Option<Full>>,
-    // One at a time gives up or takes back the reserve.
+    // Serializes releasing and restoring the reserve.
     turn: Mutex<()>,
 }
 
@@ -66,7 +67,7 @@ impl Disk {
             turn: Mutex::new(()),
         };
         if !disk.reserve_is_whole() && !disk.has_room_for_all() {
-            // As if it had been given up earlier.
+            // Start in the full state, as if the reserve had been released earlier.
             disk.full.send_replace(Some(disk.shortage(0)));
         }
         disk.look(0);
@@ -81,7 +82,8 @@ impl Disk {
         self.full.subscribe()
     }
 
-    /// Compares the room with what is about to be written, and changes sides if need be.
+    /// Checks the free space for an upcoming write of `need_bytes`, and releases or restores the reserve
+    /// accordingly.
     pub(crate) fn look(&self, need_bytes: u64) {
         let _turn = self.turn.lock().expect("no holder of this lock panics");
         let free = match (self.probe)(&self.dir) {
@@ -105,14 +107,15 @@ impl Disk {
         self.full.send_replace(Some(self.shortage(free)));
     }
 
-    /// A write just met a full disk, whatever the last look said.
+    /// Releases the reserve after a write failed for lack of space, regardless of the last check.
     pub(crate) fn ran_out(&self) {
         let _turn = self.turn.lock().expect("no holder of this lock panics");
         let free = (self.probe)(&self.dir).unwrap_or(0);
         self.give_up(free);
     }
 
-    // With the reserve gone, what must be free: the reserve, and twice the floor so that it does not flap.
+    // Returns the free space needed to leave the full state: the reserve, plus twice the floor to prevent
+    // flapping.
     fn wanted(&self) -> u64 {
         self.room.reserve_bytes + 2 * self.room.floor_bytes
     }
@@ -182,7 +185,7 @@ fn make_reserve(path: &Path, len: u64) -> io::Result<()> {
     sync_dir_of(path)
 }
 
-// For file systems that cannot allocate without writing.
+// Writes zeros, for file systems without `fallocate`.
 fn fill(file: &mut File, len: u64) -> io::Result<()> {
     let block = vec![0u8; MIB as usize];
     let mut left = len;

@@ -1,4 +1,4 @@
-//! What can go wrong in this room, in words for the operator.
+//! Raft errors. Their messages are shown to operators.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,18 +8,18 @@ use super::latency::{self, SlowPeer};
 use super::seal::SealError;
 use super::types::Manager;
 
-/// Why the log cannot be opened. None of these is ever repaired by dropping what was acknowledged.
+/// An error from opening the Raft directory. Shoal never repairs these by dropping acknowledged writes.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// A file or directory could not be used.
+    /// An operation on a file or directory failed.
     #[error("{path}: {source}")]
     Io {
-        /// What could not be used.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// Another process has it.
+    /// Another process has locked the log.
     #[error(
         "the raft log {path} is in use by another process; only one shoal-manager may run on a data directory"
     )]
@@ -27,25 +27,25 @@ pub enum OpenError {
         /// The log file.
         path: PathBuf,
     },
-    /// A newer Shoal wrote it.
+    /// The file was written by a newer version of Shoal.
     #[error("{path} has format {found}, this program knows formats up to {known}; run the newer version")]
     Newer {
-        /// What was found.
+        /// The log or snapshot file.
         path: PathBuf,
-        /// Its format.
+        /// The file's format version.
         found: u32,
-        /// The newest format known.
+        /// The newest supported format version.
         known: u32,
     },
-    /// It is not what was written.
+    /// The file is corrupt or missing.
     #[error("{path} is damaged: {reason}; it was left as it is. {WAYS_OUT}")]
     Damaged {
         /// The damaged file.
         path: PathBuf,
-        /// What does not fit.
+        /// The check that failed.
         reason: String,
     },
-    /// Its end is missing.
+    /// The log has lost acknowledged writes at its end.
     #[error(
         "the raft log {path} was shortened: it ends at write {found}, but write {acknowledged} was acknowledged; \
          it was left as it is. {WAYS_OUT}"
@@ -53,163 +53,166 @@ pub enum OpenError {
     Shortened {
         /// The log file.
         path: PathBuf,
-        /// The last write it holds.
+        /// The number of the last batch in the log.
         found: u64,
-        /// The last write known to have been acknowledged.
+        /// The number of the last batch known to have been acknowledged.
         acknowledged: u64,
     },
-    /// The key file cannot be used.
+    /// The key file cannot be read or unlocked.
     #[error(transparent)]
     Seal(#[from] SealError),
-    /// The configuration contradicts itself, or Raft would not start.
+    /// The configuration is invalid, or openraft failed to start.
     #[error("raft does not start: {0}")]
     Start(String),
 }
 
-/// What an operator can do about a log that is refused.
+/// The remedy for a log that cannot be opened.
 pub(crate) const WAYS_OUT: &str = "ways out: if other managers hold the cluster, run `shoal node demote` for this node there, move \
                             the contents of this directory away, start this manager again and `shoal node promote` it; or restore \
                             a cluster backup with `shoal-manager restore`";
 
-/// Why an entry was not accepted, or what is not known about it.
+/// An error from proposing an entry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Another manager leads. The entry was not written.
+    /// Another manager is the leader. The entry was not written.
     #[error("this manager is not the leader{}", leader_hint(leader))]
     NotLeader {
-        /// The leader, where it is known.
+        /// The leader, if known.
         leader: Option<Manager>,
     },
-    /// Nobody leads, or the leader has no quorum. The entry was not written.
+    /// There is no leader, or the leader has no quorum. The entry was not written.
     #[error("no quorum: {reachable} of {voters} managers reachable, {needed} needed{}", latency_hint(reachable >= needed, slow.as_ref()))]
     NoQuorum {
-        /// Voters in touch, this manager included.
+        /// Number of reachable voters, including this manager.
         reachable: usize,
-        /// Voters in all.
+        /// Total number of voters.
         voters: usize,
-        /// Voters needed.
+        /// The quorum size.
         needed: usize,
-        /// A voter whose round trip is over the limit.
+        /// A voter with a round trip over the limit, if any.
         slow: Option<SlowPeer>,
     },
-    /// The entry was accepted by the leader, and it is not known whether it will be kept. Ask again with the same
-    /// request id to find out.
+    /// The leader accepted the entry, but it may or may not be committed. Retry with the same request id to
+    /// get the result.
     #[error("the outcome is unknown: {reason}; the same request may be repeated")]
     OutcomeUnknown {
-        /// What came between.
+        /// The event that ended the wait, such as a timeout or a leader change.
         reason: String,
     },
     /// The leader's disk is full. The entry was not written.
     #[error("the disk is full on the leader, {leader}: {} needs {missing_bytes} more bytes free", path.display())]
     DiskFull {
-        /// Whose disk.
+        /// The leader with the full disk.
         leader: Manager,
-        /// The directory without room.
+        /// The leader's data directory.
         path: PathBuf,
-        /// Bytes that must become free.
+        /// Bytes that must be freed.
         missing_bytes: u64,
     },
-    /// The disks of so many managers are full that no quorum could keep the entry. It was not written.
+    /// Too few managers have disk space to form a quorum. The entry was not written.
     #[error("the disks of {} of {voters} managers are full, {needed} with room are needed: make room on {}",
         full.len(), list(full))]
     DisksFull {
-        /// Those without room.
+        /// The managers with a full disk.
         full: Vec<Manager>,
-        /// Voters in all.
+        /// Total number of voters.
         voters: usize,
-        /// Voters needed.
+        /// The quorum size.
         needed: usize,
     },
-    /// The entry is larger than an entry may be. It was not written.
+    /// The entry exceeds the size limit. It was not written.
     #[error("an entry of {size} bytes is over the limit of {limit} bytes")]
     TooLarge {
-        /// Its size, bytes.
+        /// The entry's size in bytes.
         size: usize,
-        /// The limit, bytes.
+        /// The limit in bytes.
         limit: usize,
     },
-    /// This manager's log has stopped.
+    /// Raft has stopped on this manager.
     #[error("the raft log has stopped: {reason}")]
     Stopped {
-        /// Why.
+        /// The fatal error, or a shutdown notice.
         reason: String,
     },
 }
 
-/// Why a linearizable read cannot be answered here and now.
+/// An error from a linearizable read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Another manager leads.
+    /// Another manager is the leader.
     #[error("this manager is not the leader{}", leader_hint(leader))]
     NotLeader {
-        /// The leader, where it is known.
+        /// The leader, if known.
         leader: Option<Manager>,
     },
-    /// Leadership could not be confirmed.
+    /// No quorum confirmed the leadership in time.
     #[error("no quorum: {reachable} of {voters} managers reachable, {needed} needed{}", latency_hint(reachable >= needed, slow.as_ref()))]
     NoQuorum {
-        /// Voters in touch, this manager included.
+        /// Number of reachable voters, including this manager.
         reachable: usize,
-        /// Voters in all.
+        /// Total number of voters.
         voters: usize,
-        /// Voters needed.
+        /// The quorum size.
         needed: usize,
-        /// A voter whose round trip is over the limit.
+        /// A voter with a round trip over the limit, if any.
         slow: Option<SlowPeer>,
     },
-    /// The leader could not be confirmed, for want of room on the disks.
+    /// The leadership could not be confirmed because of full disks.
     #[error(
         "the leader cannot be confirmed: {reason}; every manager still reads what it has itself (--stale)"
     )]
     NoRoom {
-        /// Whose disks.
+        /// A message that names the managers with a full disk.
         reason: String,
     },
-    /// This manager's log has stopped.
+    /// Raft has stopped on this manager.
     #[error("the raft log has stopped: {reason}")]
     Stopped {
-        /// Why.
+        /// The fatal error, or a shutdown notice.
         reason: String,
     },
 }
 
-/// Why the group was not changed.
+/// An error from changing the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// Another manager leads.
+    /// This manager is not the leader, or is not ready to lead yet.
     #[error("this manager is not the leader{}", leader_hint(leader))]
     NotLeader {
-        /// The leader, where it is known.
+        /// The leader, if known.
         leader: Option<Manager>,
     },
-    /// It would leave too few.
+    /// The remaining reachable voters would not form a quorum.
     #[error("{0}")]
     WouldLoseQuorum(String),
-    /// There is no such member.
+    /// No member has this Raft id.
     #[error("manager {0} is not a member")]
     Unknown(u64),
-    /// The number is taken by another, or the node is in already under another number.
+    /// The Raft id belongs to another node, the node already has another Raft id, or the group is at its size
+    /// limit.
     #[error("{0}")]
     Conflict(String),
-    /// The new manager did not get the log in time. It was taken out again.
+    /// The new manager did not catch up with the log in time. It was removed again.
     #[error("manager {manager} did not catch up within {waited:?}: {reason}")]
     NotCaughtUp {
         /// The new manager.
         manager: Manager,
-        /// How long it was waited for.
+        /// The catch-up timeout.
         waited: Duration,
-        /// How far it came.
+        /// A description of its replication progress.
         reason: String,
     },
-    /// The new manager is too far from the leader to be a voter. It was removed again.
+    /// The round trip from the leader to the new manager is too long for a voter. The manager was removed
+    /// again.
     #[error("cannot add the manager: {}; use a closer host", latency::describe(.0.as_ref()))]
     TooSlow(Option<SlowPeer>),
-    /// The change did not come through in time; it may still.
+    /// The change failed or timed out. It may still be committed.
     #[error("the change of managers did not come through: {0}")]
     Failed(String),
 }
 
-/// Explains a missing quorum that unreachable managers do not explain.
+/// Returns a hint about latency if a voter is slow, or if enough voters are reachable and the request still
+/// failed.
 fn latency_hint(quorum_is_reachable: bool, slow: Option<&SlowPeer>) -> String {
     if quorum_is_reachable || slow.is_some() {
         format!("; {}", latency::describe(slow))

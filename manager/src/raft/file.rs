@@ -1,7 +1,7 @@
-//! The file under the log, watched: what failed last, and whether it may ever be written again.
+//! The redb storage backend of the log, which tracks I/O failures, and helpers for durable file writes.
 //!
-//! A sync that failed may have dropped what it should have written, and the next one would succeed without it. So after
-//! the first failed sync this file takes nothing more.
+//! A failed fsync may drop the dirty pages, and the next fsync would then succeed without them. The backend
+//! therefore rejects all writes after the first failed sync.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -13,25 +13,26 @@ use std::sync::{Arc, Mutex};
 use redb::backends::FileBackend;
 use redb::{BackendError, StorageBackend};
 
-/// What went wrong last with the file.
+/// The kind of an I/O failure on the log file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// The disk, or the quota, is full.
+    /// The disk is full or the quota is exceeded.
     NoSpace,
-    /// A sync failed. Final for this file.
+    /// A sync failed. The file accepts no more writes.
     Sync,
     /// Any other failed write.
     Write,
 }
 
-/// Something between the log and its file that may fail on purpose. In the running program there is none.
+/// Hooks that run before each write, resize and sync of the log file. Only tests install them, to record I/O
+/// or inject faults.
 pub(crate) trait Layer: std::fmt::Debug + Send + Sync + 'static {
     fn before_write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
     fn before_set_len(&self, len: u64) -> io::Result<()>;
     fn before_sync(&self) -> io::Result<()>;
 }
 
-/// Shared between the file, which redb owns, and the log.
+/// The last I/O failure, shared between the log and the backend, which redb owns.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Health(Arc<Mutex<Option<Failure>>>);
 
@@ -48,7 +49,7 @@ impl Health {
     }
 }
 
-/// Opens a file for nobody else to read, made if need be, with what is in it.
+/// Opens a file for reading and writing without truncating it. Creates it with mode 0600 if it is missing.
 pub(crate) fn open_private(path: &Path) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
@@ -59,7 +60,7 @@ pub(crate) fn open_private(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// The backend that redb writes through.
+/// A file backend for redb that records failures.
 #[derive(Debug)]
 pub(crate) struct LogFile {
     inner: FileBackend,
@@ -162,7 +163,7 @@ impl StorageBackend for LogFile {
     }
 }
 
-/// True for a full disk and for a quota reached.
+/// Returns whether the error is a full disk or an exceeded quota.
 pub(crate) fn is_no_space(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -170,7 +171,7 @@ pub(crate) fn is_no_space(error: &io::Error) -> bool {
     )
 }
 
-/// Makes the creation, renaming or removal of `path` itself last.
+/// Syncs the parent directory, which makes the creation, renaming or removal of `path` durable.
 pub(crate) fn sync_dir_of(path: &Path) -> io::Result<()> {
     let dir = path
         .parent()
@@ -178,7 +179,8 @@ pub(crate) fn sync_dir_of(path: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Replaces a private file, durably: a crash leaves what was there, or all of `content`.
+/// Replaces a file atomically and durably, with mode 0600. A crash leaves either the old content or all of
+/// `content`.
 pub(crate) fn write_whole(path: &Path, content: &[u8]) -> io::Result<()> {
     let beside = path.with_extension("new");
     let mut file = open_private(&beside)?;

@@ -1,4 +1,4 @@
-//! Stories of a group of managers, with real files and real gRPC on loopback.
+//! Scenario tests of a Raft group, with real files and gRPC over loopback.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -116,7 +116,8 @@ async fn a_manager_catches_up_without_another_write_though_its_streams_are_given
             back.metrics().last_index >= Some(written[0])
         })
         .await;
-        // As when heartbeats come late on a busy machine: it is lost and back, and the stream to it begins anew.
+        // Simulate late heartbeats on a busy machine: the follower is marked as lost and then responds, which
+        // restarts its append stream.
         links.broken(back.id(), Lane::Beat);
         links.answered(back.id(), Lane::Beat);
         eventually("it has the last entry", || {
@@ -168,7 +169,7 @@ async fn a_manager_that_was_away_for_long_catches_up_by_snapshot() {
     assert_eq!(group.agreed().await.len(), 301);
     assert!(group.hosts[away].raft().metrics().snapshot_index > Some(200));
 
-    // And what came as a snapshot survives a restart.
+    // The installed snapshot survives a restart.
     group.hosts[away].stop().await;
     group.hosts[away].start().await.unwrap();
     group.write("last").await;
@@ -233,7 +234,7 @@ async fn a_snapshot_that_a_crash_left_ahead_of_the_log_is_taken_over_at_the_star
     })
     .await;
     group.stop().await;
-    // As if the snapshot had just been received, and the log not been cut yet.
+    // Simulate a crash after a snapshot was received and before the log was purged.
     std::fs::write(dir.join("log.redb"), log).unwrap();
     std::fs::remove_file(dir.join("log.witness")).unwrap();
     group.hosts[0].start().await.unwrap();
@@ -264,7 +265,7 @@ async fn a_damaged_manager_refuses_to_start_and_leaves_everything_as_it_is() {
         "{refused}"
     );
     assert_eq!(std::fs::read(&path).unwrap(), cut);
-    // Restored, it goes on.
+    // The manager starts once the file is restored.
     std::fs::write(&path, whole).unwrap();
     group.hosts[0].start().await.unwrap();
     assert_eq!(group.agreed().await, ["kept"]);
@@ -458,7 +459,7 @@ async fn a_leader_that_was_cut_off_steps_aside_and_its_return_disturbs_nobody() 
         .propose(b"while it was away".to_vec())
         .await
         .unwrap();
-    // The old leader may not serve: neither a write nor a read.
+    // The old leader must not serve linearizable reads.
     assert!(group.hosts[old].raft().read_barrier().await.is_err());
     let term = group.now(new).term;
     group.reconnect();
@@ -576,7 +577,7 @@ fn files_below(dir: &std::path::Path) -> Vec<std::path::PathBuf> {
         .collect()
 }
 
-/// A disk of each manager whose room the test sets. A reserve that is given up makes room, as on a real one.
+/// Simulates a disk with `free` bytes of space. Deleting the reserve file frees its space, as on a real disk.
 fn small_disk(free: &Arc<AtomicU64>) -> impl Fn(&mut RaftConfig) + use<> {
     let free = free.clone();
     move |config| {
@@ -619,7 +620,7 @@ async fn a_full_disk_refuses_writes_with_path_and_bytes_and_takes_them_again_by_
         *missing_bytes,
         room.reserve_bytes + 2 * room.floor_bytes - (1000 + room.reserve_bytes)
     );
-    // Reads are still answered, stale or not.
+    // Both stale and linearizable reads still work.
     assert_eq!(group.hosts[0].ledger().texts(), ["before"]);
     raft.read_barrier().await.unwrap();
 
@@ -655,7 +656,7 @@ async fn a_leader_whose_disk_is_full_hands_over_and_writes_go_on() {
         matches!(refused, ProposeError::NotLeader { leader: Some(_) }),
         "{refused}"
     );
-    // It takes no entries, and goes on where it was once there is room.
+    // The full manager accepts no entries, and catches up once it has space.
     assert_eq!(group.hosts[full].ledger().texts(), ["before"]);
     disks[full].store(PLENTY, Ordering::SeqCst);
     assert_eq!(group.agreed().await, ["before", "while it is full"]);
@@ -741,7 +742,7 @@ async fn a_manager_that_stopped_a_moment_ago_does_not_count_when_another_is_take
     let leaving = group.hosts[other].raft().id();
     let raft = group.hosts[leader].raft().clone();
     group.hosts[dead].stop().await;
-    // At once: what was heard of it is younger than the time after which it counts as gone.
+    // The stopped manager responded so recently that it still counts as reachable.
     assert_eq!(raft.reach().0, 3);
     let refused = raft.remove_manager(leaving).await.unwrap_err().to_string();
     assert!(

@@ -1,6 +1,6 @@
-//! What the rest of the manager sees of Raft: propose, read, follow, stop.
+//! The interface to Raft for the rest of the manager: proposals, linearizable reads, status and shutdown.
 //!
-//! Nothing of openraft passes through here.
+//! No openraft type appears in the public API.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,27 +29,27 @@ use super::network_serve::Service;
 use super::store::Applied;
 use super::types::{Command, Manager, Raft, Types};
 
-/// The histogram of the time from a proposal until it is applied.
+/// Name of the histogram of the time from proposing an entry to applying it.
 pub(crate) const COMMIT_DURATION: &str = "shoal_raft_commit_duration_seconds";
-/// A proposal may take so long to be committed and applied.
+/// Timeout for committing and applying a proposal.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// How long a proposal or a read waits for a leader to appear. Longer than an election takes.
+/// How long a proposal or read waits for a leader. It must be longer than an election.
 const LEADER_WAIT: Duration = Duration::from_secs(4);
 
-/// Between two looks for a leader.
+/// Retry interval while waiting for a leader.
 const LEADER_POLL: Duration = Duration::from_millis(20);
 
-/// Between two looks at whether there still is a quorum while a proposal is under way.
+/// Interval for checking the quorum while a proposal is pending.
 const QUORUM_POLL: Duration = Duration::from_millis(200);
 
-/// A manager heard of within this time is reachable.
+/// A manager counts as reachable for this long after its last response.
 pub(crate) const REACHABLE_WITHIN: Duration = Duration::from_millis(1500);
 
-/// Proposals that may be under way at once.
+/// Maximum number of concurrent proposals.
 const MAX_PROPOSALS: usize = 1024;
 
-/// Raft, for the rest of the manager. Clones are the same.
+/// A handle to the local Raft instance. Clones share the instance.
 #[derive(Clone)]
 pub struct RaftHandle {
     pub(crate) inner: Arc<Inner>,
@@ -67,7 +67,7 @@ pub(crate) struct Inner {
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) applied: watch::Receiver<Applied>,
     pub(crate) proposals: Semaphore,
-    // One change of the group at a time.
+    // Serializes membership changes.
     pub(crate) changing: Mutex<()>,
     pub(crate) stop: CancellationToken,
     pub(crate) tasks: TaskTracker,
@@ -77,50 +77,51 @@ pub(crate) fn proposals() -> Semaphore {
     Semaphore::new(MAX_PROPOSALS)
 }
 
-/// Numbers of the moment, for `/metrics` and `cluster status`.
+/// The current Raft status, for `/metrics` and `cluster status`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RaftMetrics {
-    /// The term.
+    /// The current term.
     pub term: u64,
-    /// The last entry in the log.
+    /// Index of the last entry in the log.
     pub last_index: Option<u64>,
-    /// The last entry known to be committed.
+    /// Index of the last entry known to be committed.
     pub committed_index: Option<u64>,
-    /// The last entry applied.
+    /// Index of the last applied entry.
     pub applied_index: Option<u64>,
-    /// The last entry in a snapshot.
+    /// Index of the last entry in the newest snapshot.
     pub snapshot_index: Option<u64>,
-    /// The last entry no longer in the log.
+    /// Index of the last entry purged from the log.
     pub purged_index: Option<u64>,
-    /// Per member that this leader sends to: how far it has the log, when it was last heard of, its level.
+    /// The replication status of the other members, by Raft id. Empty on a follower.
     pub peers: BTreeMap<u64, PeerMetrics>,
 }
 
-/// What the leader knows of another manager.
+/// The leader's view of another manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerMetrics {
-    /// The last entry known to be in its log.
+    /// Index of the last entry known to be replicated to the peer.
     pub matched_index: Option<u64>,
-    /// Since it last answered, milliseconds; `None` when it never did.
+    /// Time since the peer's last response, or `None` if it has never responded.
     pub silent_ms: Option<u64>,
-    /// The highest level it understands; `None` when it never said.
+    /// The highest feature level that the peer supports, or `None` if it has never responded.
     pub level: Option<u32>,
-    /// Whether its disk is full, as it last said.
+    /// Whether the peer's disk was full at its last response.
     pub disk_full: Option<bool>,
 }
 
 impl RaftHandle {
-    /// This manager's number in the group.
+    /// Returns this manager's Raft id.
     pub fn id(&self) -> u64 {
         self.inner.me
     }
 
-    /// The gRPC service for the other managers.
+    /// Returns the gRPC service that handles requests from the other managers.
     pub fn service(&self) -> Service {
         self.inner.service.clone()
     }
 
-    /// Founds a group of this manager alone, and returns once it leads. Does nothing when the group is there already.
+    /// Creates a group with this manager as its only member, unless a group already exists, and waits for a
+    /// leader.
     pub async fn initialize(&self, node: &str, address: &str) -> Result<(), ProposeError> {
         let me = Manager {
             raft_id: self.inner.me,
@@ -147,12 +148,13 @@ impl RaftHandle {
         }
     }
 
-    /// True once this manager belongs to a group: founded it, or was reached by one.
+    /// Returns whether this manager has created a group or has received a vote request or entry from one.
     pub fn has_group(&self) -> bool {
         !self.inner.log.is_pristine()
     }
 
-    /// Writes an entry. Returns its index and the machine's answer once it is applied here.
+    /// Proposes an entry and waits until it is applied locally. Returns its index and the state machine's
+    /// reply.
     pub async fn propose(&self, entry: Vec<u8>) -> Result<(u64, Vec<u8>), ProposeError> {
         if entry.len() > MAX_ENTRY_BYTES {
             return Err(ProposeError::TooLarge {
@@ -197,7 +199,8 @@ impl RaftHandle {
             if let Some(leader) = self.elsewhere(&forward) {
                 return Err(ProposeError::NotLeader { leader: Some(leader) });
             }
-            // Nobody is known to lead, or this leader waits for its first answers: nothing was written, ask again.
+            // No leader is known, or this new leader is waiting for its first responses. The entry was not
+            // written, so a retry is safe.
             if Instant::now() >= leader_until {
                 return Err(self.no_quorum());
             }
@@ -205,8 +208,8 @@ impl RaftHandle {
         }
     }
 
-    /// Returns once this manager's state holds everything that was acknowledged before the call, with the index up to
-    /// which it was confirmed. Only the leader can say so.
+    /// Waits until the local state includes every write that was acknowledged before the call, and returns
+    /// the confirmed index. Succeeds only on the leader.
     pub async fn read_barrier(&self) -> Result<u64, ReadError> {
         let until = Instant::now() + LEADER_WAIT;
         loop {
@@ -247,22 +250,22 @@ impl RaftHandle {
         }
     }
 
-    /// Who leads, to be watched.
+    /// Subscribes to leadership changes.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.clone()
     }
 
-    /// The last index applied here, now.
+    /// Returns the index of the last entry applied locally.
     pub fn applied_index(&self) -> Option<u64> {
         self.inner.applied.borrow().last.map(|l| l.index)
     }
 
-    /// Whether the disk is full, to be watched.
+    /// Subscribes to the disk status, which is `Some` while the disk is full.
     pub fn disk(&self) -> watch::Receiver<Option<Full>> {
         self.inner.disk.watch()
     }
 
-    /// Numbers of the moment.
+    /// Returns the current Raft status.
     pub fn metrics(&self) -> RaftMetrics {
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let peers = metrics
@@ -291,7 +294,7 @@ impl RaftHandle {
         }
     }
 
-    /// The version of a member and the newest level that it supports, as it last reported them.
+    /// Returns the version and the highest supported feature level that a member last reported.
     pub fn release_of(&self, raft_id: u64) -> Option<(String, u32)> {
         let links = &self.inner.links;
         if raft_id == self.inner.me {
@@ -300,8 +303,8 @@ impl RaftHandle {
         Some((links.version(raft_id)?, links.last_heard(raft_id)?.level))
     }
 
-    /// Returns when the log cannot go on, with the reason: a failed disk, or an entry this program does not understand.
-    /// Never returns while all is well or after [`Self::shutdown`].
+    /// Waits for a fatal error, such as a disk failure or an unsupported entry, and returns its message.
+    /// Stays pending while Raft is healthy and after [`Self::shutdown`].
     pub async fn failed(&self) -> String {
         let mut metrics = self.inner.raft.metrics();
         loop {
@@ -317,7 +320,7 @@ impl RaftHandle {
         }
     }
 
-    /// Stops taking part, writes what waits, and closes the log. The leadership should be handed over before.
+    /// Stops Raft, flushes queued writes and closes the log. A leader should transfer the leadership first.
     pub async fn shutdown(&self) {
         self.inner.stop.cancel();
         self.inner.proposals.close();
@@ -333,7 +336,7 @@ impl RaftHandle {
         self.inner.leadership.borrow().clone()
     }
 
-    /// Says to another manager that this one is there. True when it answered.
+    /// Sends a `Greet` request to another manager. Returns whether it responded.
     pub(crate) async fn greet(&self, manager: &Manager) -> bool {
         let disk_full = self.inner.disk.full().is_some();
         self.inner
@@ -343,7 +346,7 @@ impl RaftHandle {
             .await
     }
 
-    /// Voters in touch with this manager, itself included, and voters in all.
+    /// Returns the number of reachable voters, including this manager, and the total number of voters.
     pub(crate) fn reach(&self) -> (usize, usize) {
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
@@ -360,7 +363,8 @@ impl RaftHandle {
                 .is_some_and(|h| h.at.elapsed() < REACHABLE_WITHIN)
     }
 
-    // A leader whose own disk is full, or that knows too few managers with room, refuses before anything is written.
+    // Returns an error if this is the leader and its disk is full or too few voters have space for a quorum.
+    // Proposals check this before writing.
     fn no_room(&self) -> Option<ProposeError> {
         if !self.leadership_now().am_leader() {
             return None;
@@ -383,8 +387,8 @@ impl RaftHandle {
         (voters - full.len() < needed).then_some(ProposeError::DisksFull { full, voters, needed })
     }
 
-    /// The index up to which this leader's log is committed, where entries wait behind it though a quorum with room is in
-    /// touch.
+    /// Returns the commit index if this leader has uncommitted entries although a quorum with disk space is
+    /// reachable.
     pub(crate) fn stands_still_at(&self) -> Option<u64> {
         let metrics = self.metrics();
         let (reachable, voters) = self.reach();
@@ -394,8 +398,8 @@ impl RaftHandle {
             .then(|| metrics.committed_index.unwrap_or(0))
     }
 
-    // Returns once this leader lost its quorum, or the room for what it wrote: whoever waits for it should ask another
-    // manager instead, or hear why not.
+    // Returns the reason once this leader has lost its quorum or the disk space to commit. The pending
+    // proposal then fails early, so that the client can try another manager.
     async fn lost_quorum(&self) -> String {
         let mut missed = 0;
         loop {
@@ -407,7 +411,7 @@ impl RaftHandle {
                 None => (self.leadership_now().am_leader() && short).then(|| self.no_quorum()),
             };
             missed = if lost.is_some() { missed + 1 } else { 0 };
-            // Twice, because a leader just elected has not heard from everybody yet.
+            // Require two consecutive failures, because a new leader has no responses from its followers yet.
             if let (Some(lost), 2..) = (lost, missed) {
                 return lost.to_string();
             }

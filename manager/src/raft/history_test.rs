@@ -1,6 +1,7 @@
-//! The history checker: writers and readers through all managers while leaders die, are cut off, and come back.
+//! History checker. Clients write and read through all managers while leaders are stopped, partitioned and
+//! restarted.
 //!
-//! Every acknowledged write is there exactly once on every manager, and no read goes back.
+//! Every acknowledged write must appear exactly once on every manager, and reads must be monotonic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -14,14 +15,14 @@ const ROUNDS: usize = 12;
 const WRITERS: usize = 3;
 const READERS: usize = 2;
 
-/// Who runs right now: what a client can reach.
+/// The managers that clients can use. A stopped manager is `None`.
 type Reach = Arc<Mutex<Vec<Option<(RaftHandle, Arc<Ledger>)>>>>;
 
 #[derive(Default)]
 struct History {
     acknowledged: Mutex<Vec<String>>,
     unknown: Mutex<BTreeSet<String>>,
-    /// The most entries that any completed read has seen.
+    /// The highest entry count that a completed read has returned.
     seen: AtomicUsize,
     reads: AtomicUsize,
     over: AtomicBool,
@@ -47,7 +48,7 @@ async fn write(reach: Reach, history: Arc<History>, writer: usize) {
                 at += 1;
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
-            // It may be written later: never try the same text again.
+            // The entry may still be committed, so never retry the same text.
             Err(ProposeError::OutcomeUnknown { .. } | ProposeError::Stopped { .. }) => {
                 history.unknown.lock().unwrap().insert(text);
                 count += 1;
@@ -99,7 +100,7 @@ fn publish(group: &Group, reach: &Reach) {
     *reach.lock().unwrap() = now.collect();
 }
 
-/// How long it takes, from now on, until a write is accepted by any manager but the fallen one.
+/// Measures the time until a manager other than the failed leader accepts a write.
 async fn first_write(group: &Group, fallen: usize, history: &History, round: usize) -> Duration {
     let began = Instant::now();
     let text = format!("after fall {round}");

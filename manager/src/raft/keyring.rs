@@ -1,6 +1,8 @@
-//! The file with the keys of this manager's disk: mode 0600, and under autolock sealed with the unlock key.
+//! The key file, which holds the keys for this manager's encryption at rest. It has mode 0600, and under
+//! autolock it is sealed with the unlock key.
 //!
-//! All that an unlock key opens lies in this one file, so that a crash leaves it all under the old key or under the new.
+//! All data that the unlock key protects directly is in this one file, so a crash during a rotation leaves it
+//! entirely under the old key or entirely under the new one.
 
 use std::fs;
 use std::io::{self, Read};
@@ -16,13 +18,14 @@ use super::file::write_whole;
 use super::seal::{KEY_LEN, Key, SealError, Sealer};
 
 const MAGIC: &[u8; 8] = b"SHOALKEY";
-/// Formats: one bare key, as the first builds wrote it; the content; the content, sealed.
+/// File formats: a single raw key (legacy, only read), plaintext content, and content sealed with the unlock
+/// key.
 const BARE: u8 = 1;
 const OPEN: u8 = 2;
 const LOCKED: u8 = 3;
 const CONTEXT: &[u8] = b"key ring";
 
-/// The key file, opened.
+/// The decrypted key file.
 pub struct Keyring {
     path: PathBuf,
     unlock: Option<UnlockKey>,
@@ -31,10 +34,10 @@ pub struct Keyring {
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Content {
-    /// Of the cluster's autolock.
+    /// The autolock generation that the file was written for.
     generation: u64,
     key: Key,
-    /// The keys before, until nothing on the disk needs them.
+    /// Previous keys, kept until no record on disk needs them.
     retiring: Vec<Key>,
     deposit: Vec<u8>,
 }
@@ -59,15 +62,16 @@ impl Drop for Content {
 }
 
 impl Keyring {
-    /// Whether the room in `dir` needs an unlock key.
+    /// Returns whether the key file in `dir` needs an unlock key.
     pub fn is_locked(dir: &Path) -> bool {
         matches!(read(&path_in(dir), None), Err(SealError::Locked))
     }
 
-    /// Reads the key file of the room in `dir`, or makes it when there is none.
+    /// Reads the key file in `dir`, or creates it with a random key if it is missing.
     ///
     /// # Errors
-    /// When it cannot be read, others may read it, or it is locked with another key.
+    /// Fails if the file is unreadable or damaged, is accessible to other users, or needs a different unlock
+    /// key.
     pub fn open(dir: &Path, unlock: Option<UnlockKey>) -> Result<Self, SealError> {
         let path = path_in(dir);
         let content = match read(&path, unlock.as_ref()) {
@@ -85,12 +89,12 @@ impl Keyring {
         })
     }
 
-    /// What was locked away with the keys; empty while there is no lock.
+    /// Returns the caller's data that is locked together with the keys. It is empty while autolock is off.
     pub fn deposit(&self) -> &[u8] {
         &self.content.deposit
     }
 
-    /// How the file is locked.
+    /// Returns the file's autolock generation and unlock key.
     pub(super) fn autolock(&self) -> Autolock {
         Autolock {
             generation: self.content.generation,
@@ -98,7 +102,7 @@ impl Keyring {
         }
     }
 
-    /// Opens what any of its keys sealed.
+    /// Returns a sealer that seals with the current key and opens records of any key in the ring.
     pub(super) fn sealer(&self) -> Sealer {
         let mut keys = self.content.retiring.iter().chain([&self.content.key]);
         let sealer = Sealer::new(keys.next().expect("there is a current key"));
@@ -106,12 +110,13 @@ impl Keyring {
         sealer
     }
 
-    /// Whether records may still need a key from before.
+    /// Returns whether records on disk may still need a previous key.
     pub(super) const fn is_rotating(&self) -> bool {
         !self.content.retiring.is_empty()
     }
 
-    /// Takes another lock and a new key, with which `sealer` seals once it is durable.
+    /// Rewrites the file under `lock` with a new record key. Switches `sealer` to that key only after the
+    /// file is durable.
     pub(super) fn rotate(
         &mut self,
         lock: &Autolock,
@@ -130,7 +135,7 @@ impl Keyring {
         Ok(())
     }
 
-    /// Forgets the keys before.
+    /// Deletes the previous keys.
     pub(super) fn retire(&mut self) -> Result<(), SealError> {
         let mut next = self.content.clone();
         next.retiring.zeroize();

@@ -19,7 +19,7 @@ const TOO_SLOW: Duration = Duration::from_millis(HEARTBEAT_TIMEOUT_MS);
 /// Number of consecutive samples in an estimate.
 pub(super) const SAMPLES: usize = 4;
 
-/// A manager whose round trip is too long for Raft.
+/// A manager with a round trip that is too long for Raft.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the round trip to the manager at {address} is {} ms, above the limit of {} ms",
@@ -52,7 +52,7 @@ impl RoundTrips {
         }
     }
 
-    /// Whether a recent sample shows that the peer is close enough.
+    /// Returns whether any recent sample is below the heartbeat timeout.
     pub(super) fn is_fast(&self, peer: &Manager) -> bool {
         let peers = self.lock();
         let mut samples = peers.get(&peer.raft_id).into_iter().flatten();

@@ -1,4 +1,4 @@
-//! Raft over connections with a simulated round-trip time.
+//! Tests of Raft over connections with a simulated round-trip time.
 
 use super::*;
 use crate::raft::bed_test::{Group, Host, PATIENCE, eventually};

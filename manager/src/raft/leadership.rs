@@ -1,37 +1,38 @@
-//! Who leads, as a value to watch.
+//! The leadership state that the rest of the manager subscribes to.
 
 use super::types::{Manager, Types, term_of};
 
-/// Who leads right now, as this manager knows it.
+/// This manager's view of the current leader and term.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// The leader; `None` while there is none, or none is known.
+    /// The leader, or `None` if no leader is known.
     pub leader: Option<Manager>,
-    /// The term this manager is in.
+    /// This manager's current term.
     pub term: u64,
-    /// What this manager itself is.
+    /// This manager's own role.
     pub mine: Mine,
 }
 
-/// What this manager is in the group.
+/// The role of this manager in the Raft group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Mine {
-    /// Not the leader.
+    /// Not the leader. This includes candidates and learners.
     #[default]
     Follower,
-    /// Elected, and still behind: nothing may be decided from its state yet.
+    /// Elected, but no entry of this term is applied yet. The state may be stale and must not be used for
+    /// decisions.
     Elected,
-    /// Leader, and an entry of its own term is applied: its state holds everything that was ever acknowledged.
+    /// The leader, with an entry of its own term applied. The state includes every acknowledged write.
     Leading,
 }
 
 impl Leadership {
-    /// True when this manager may decide.
+    /// Returns whether this manager is the leader and its state is current enough for decisions.
     pub fn may_decide(&self) -> bool {
         self.mine == Mine::Leading
     }
 
-    /// True when this manager was elected, whether it may decide yet or not.
+    /// Returns whether this manager is the elected leader, even if its state is not current yet.
     pub fn am_leader(&self) -> bool {
         self.mine != Mine::Follower
     }

@@ -1,6 +1,6 @@
-//! What the log drives.
+//! The interface between Raft and the replicated state machine.
 //!
-//! The room knows nothing of what an entry means: it hands the bytes to a `Machine`, in order, exactly once per index.
+//! Entries are opaque to Raft. It passes their bytes to a `Machine` in log order, once per index.
 
 use std::fmt;
 use std::io::{self, Read, Write};
@@ -8,24 +8,30 @@ use std::io::{self, Read, Write};
 /// Encodes a cloned state into a writer. Runs on its own thread, so entries are applied meanwhile.
 pub type Frozen = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
-/// What the log drives. Deterministic: the same entries in the same order give the same state and the same answers on
-/// every manager. All calls but `snapshot`'s closure come from one task, in the order of the log.
+/// A replicated state machine.
+///
+/// Implementations must be deterministic: the same entries in the same order produce the same state and
+/// replies on every manager. One task makes all calls, in log order. Only the closure from `snapshot` runs
+/// elsewhere.
 pub trait Machine: Send + Sync + 'static {
-    /// Carries out one entry and returns the answer for whoever proposed it. Business refusals (a guard that does not
-    /// hold) are answers, not errors: an error means that this program does not understand the entry, and stops it.
+    /// Applies one entry and returns the reply for the proposer.
+    ///
+    /// A rejected command, such as one with a failed guard, is a normal reply. An error means that this
+    /// version cannot interpret the entry, and stops the manager.
     fn apply(&self, index: u64, entry: &[u8]) -> Result<Vec<u8>, MachineError>;
 
-    /// A consistent moment, cloned cheaply now and encoded later by calling the closure.
+    /// Takes a cheap, consistent copy of the state and returns a closure that encodes it later.
     fn snapshot(&self) -> Frozen;
 
-    /// Replaces everything by what such a closure encoded, on this manager or another.
+    /// Replaces the state with a snapshot that this or another manager encoded.
     fn restore(&self, snapshot: &mut dyn Read) -> Result<(), MachineError>;
 
-    /// The highest level this program understands. Announced to the other managers.
+    /// Returns the highest feature level that this version supports. It is advertised to the other managers.
     fn level(&self) -> u32;
 }
 
-/// Why a machine cannot go on. The manager stops and says so rather than drop what it does not know.
+/// A fatal state machine error. The manager stops and reports it rather than skip data that it cannot
+/// interpret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineError(pub String);
 

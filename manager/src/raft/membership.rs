@@ -1,6 +1,7 @@
-//! Who belongs to the group: added as learner first, taken out only when a quorum stays.
+//! Raft membership changes and leadership transfer. A new manager joins as a learner before it becomes a
+//! voter, and a voter is removed only if a reachable quorum remains.
 //!
-//! A raft id is never used twice; a manager that lost its data comes as a new one.
+//! Raft ids are never reused. A manager that has lost its data joins as a new member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,38 +16,38 @@ use super::handle::RaftHandle;
 use super::latency::SAMPLES;
 use super::types::{Manager, Types};
 
-/// More managers make every write slower and protect against nothing more.
+/// Maximum number of voters. More would slow down every write without a practical gain in fault tolerance.
 pub const MAX_MANAGERS: usize = 7;
 
-/// A change of the group must be committed within this time.
+/// Timeout for committing a membership change.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The leadership must have moved within this time.
+/// Timeout of a leadership transfer.
 const TRANSFER_DEADLINE: Duration = Duration::from_secs(3);
 
-/// Between two looks at how far a new manager is.
+/// Interval for polling a learner's replication progress.
 const POLL: Duration = Duration::from_millis(20);
 
-/// Between two tries to change the group while an earlier change is under way.
+/// Retry interval for a membership change while an earlier one is in progress.
 const CHANGE_AGAIN: Duration = Duration::from_millis(200);
 
-/// The group.
+/// The members of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
-    /// Those who vote, by raft id.
+    /// The voting members, sorted by Raft id.
     pub voters: Vec<Manager>,
-    /// Those who still catch up.
+    /// The non-voting members that are still catching up.
     pub learners: Vec<Manager>,
 }
 
 impl Members {
-    /// host:port of those who vote.
+    /// Returns the `host:port` of each voter.
     #[must_use]
     pub fn addresses(self) -> Vec<String> {
         self.voters.into_iter().map(|manager| manager.address).collect()
     }
 
-    /// The member that a node is, whether it votes or still catches up.
+    /// Returns the voter or learner that runs on `node`.
     #[must_use]
     pub fn of_node(&self, node: &str) -> Option<&Manager> {
         self.voters
@@ -59,7 +60,7 @@ impl Members {
 type Changed = Result<(), RaftError<Types, ClientWriteError<Types>>>;
 
 impl RaftHandle {
-    /// The group as this manager knows it.
+    /// Returns this manager's view of the membership.
     pub fn members(&self) -> Members {
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
@@ -70,9 +71,11 @@ impl RaftHandle {
         }
     }
 
-    /// Adds a manager that has been started with an empty log: first as a learner, and as a voter once it has the log.
-    /// When it does not catch up within `patience`, or its round trip is over the limit, it is removed again.
-    /// Repeating the call is fine.
+    /// Adds a manager that was started with an empty log, first as a learner and then, once it has caught up,
+    /// as a voter.
+    ///
+    /// The learner is removed again if it does not catch up within `patience` or its round trip is over the
+    /// limit. The call is idempotent.
     pub async fn add_manager(&self, manager: Manager, patience: Duration) -> Result<(), MembershipError> {
         let _turn = self.inner.changing.lock().await;
         self.must_lead()?;
@@ -95,7 +98,8 @@ impl RaftHandle {
             .await
     }
 
-    // A voter whose heartbeats time out raises the quorum without ever counting towards it.
+    // Waits for the learner to catch up, then checks its round trip. A voter with heartbeats that time out
+    // would raise the quorum size without ever counting towards it.
     async fn check_learner(&self, learner: &Manager, patience: Duration) -> Result<(), MembershipError> {
         let caught_up = self.caught_up(learner.raft_id, patience).await;
         caught_up.map_err(|reason| MembershipError::NotCaughtUp {
@@ -112,8 +116,10 @@ impl RaftHandle {
         Err(MembershipError::TooSlow(round_trips.slow(learner)))
     }
 
-    /// Takes a manager out for good. Refused, with the numbers, when what stays would have no quorum. A leader that is
-    /// asked to take itself out hands over first and answers `NotLeader`: ask the one it names.
+    /// Removes a manager permanently. Fails if the remaining reachable voters would not form a quorum.
+    ///
+    /// To remove itself, a leader transfers the leadership and returns `NotLeader`. The caller then repeats
+    /// the request on the new leader.
     pub async fn remove_manager(&self, raft_id: u64) -> Result<(), MembershipError> {
         let _turn = self.inner.changing.lock().await;
         self.must_lead()?;
@@ -135,7 +141,7 @@ impl RaftHandle {
             .await
     }
 
-    /// Whether a manager could be taken out now, with the numbers where a quorum would be lost.
+    /// Checks that removing a manager would leave a reachable quorum.
     pub async fn check_removal(&self, raft_id: u64) -> Result<(), MembershipError> {
         let members = self.members();
         let Some(leaving) = members.voters.iter().find(|m| m.raft_id == raft_id) else {
@@ -144,18 +150,19 @@ impl RaftHandle {
         check_leaver(leaving, &self.in_touch(&members).await)
     }
 
-    // Every voter, and whether it answers now. What was heard a moment ago says nothing of a manager that was stopped
-    // since, and a change of the group that then finds no quorum would stop all writes until it is back.
+    // Probes every voter and returns whether each responded. Cached reachability would miss a manager that
+    // has just stopped, and a membership change without a quorum blocks all writes until that manager
+    // returns.
     async fn in_touch<'m>(&self, members: &'m Members) -> Vec<(&'m Manager, bool)> {
         let asked = members.voters.iter().map(|m| async move {
-            // Twice: on a busy machine one who is well may miss the first.
+            // Try twice, because a healthy manager on a busy machine may miss the first request.
             let answers = m.raft_id == self.inner.me || self.greet(m).await || self.greet(m).await;
             (m, answers)
         });
         futures::future::join_all(asked).await
     }
 
-    /// Changes where a member is reached.
+    /// Updates a member's address.
     pub async fn move_manager(&self, manager: Manager) -> Result<(), MembershipError> {
         let _turn = self.inner.changing.lock().await;
         self.must_lead()?;
@@ -182,7 +189,7 @@ impl RaftHandle {
         }
     }
 
-    /// Makes another voter the leader, and returns once it is.
+    /// Transfers the leadership to another voter and waits until it leads.
     pub async fn transfer_leader(&self, to: u64) -> Result<(), MembershipError> {
         self.must_lead()?;
         if to == self.inner.me {
@@ -207,7 +214,8 @@ impl RaftHandle {
         }
     }
 
-    /// Hands the leadership to the voter that is in touch, has room, and has most of the log. Returns who took it.
+    /// Transfers the leadership to a reachable voter with disk space, trying the most up-to-date first.
+    /// Returns the new leader.
     pub(crate) async fn hand_over(&self) -> Option<Manager> {
         let metrics = self.metrics();
         let mut others: Vec<Manager> = self
@@ -243,7 +251,8 @@ impl RaftHandle {
         }
     }
 
-    // A change that finds another under way waits for it: right after an election the group is still being confirmed.
+    // Commits a membership change, retrying while another is in progress. Right after an election, the
+    // current membership may not be committed yet.
     async fn change(&self, change: ChangeMembers<u64, Manager>) -> Result<(), MembershipError> {
         let until = Instant::now() + CHANGE_DEADLINE;
         loop {
@@ -280,7 +289,7 @@ impl RaftHandle {
     }
 }
 
-// `Ok(Some(reason))`: try again.
+// Classifies the result of a membership change. `Ok(Some(reason))` means that the change should be retried.
 fn retry(changed: Changed) -> Result<Option<String>, MembershipError> {
     let error = match changed {
         Ok(()) => return Ok(None),
@@ -290,7 +299,7 @@ fn retry(changed: Changed) -> Result<Option<String>, MembershipError> {
     match error {
         ClientWriteError::ForwardToLeader(forward) | ClientWriteError::LogEntryDiscarded(forward) => {
             match forward.leader_node {
-                // Nobody else is known: this leader waits for the first answers of its term.
+                // No other leader is known: this leader is waiting for the first responses of its term.
                 None => Ok(Some("no quorum".into())),
                 leader => Err(MembershipError::NotLeader { leader }),
             }

@@ -1,6 +1,17 @@
-//! The calling side: openraft's requests, sent to one other manager each.
+//! The gRPC transport between managers. This module is the client side, which implements openraft's network
+//! traits.
 //!
-//! Every call has a deadline, and every failure to get through is `Unreachable`, which makes Raft back off.
+//! A manager keeps up to three connections to each peer, so that large transfers cannot delay an election or
+//! a heartbeat:
+//!
+//! | connection | requests |
+//! | --- | --- |
+//! | heartbeat | heartbeats, votes, leadership transfers and `Greet` |
+//! | log | entries, pipelined on a bidirectional stream |
+//! | snapshot | snapshots, streamed in chunks |
+//!
+//! Every request has a timeout. Every transport failure is reported as `Unreachable`, which makes openraft
+//! back off and retry.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -40,25 +51,25 @@ type TransferAnswer = openraft::raft::TransferLeaderResponse<Types>;
 /// Timeout for opening an append stream. A new connection takes three round trips: TCP, TLS and the request.
 const SETUP_DEADLINE: Duration = MAX_ROUND_TRIP.saturating_mul(5);
 
-/// The other manager must have entries on disk within this time, however slow its disk is.
+/// Timeout for the response to an append. It includes the follower's fsync, so it allows for a slow disk.
 const APPEND_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A transfer of the leadership includes an election's first step at the other end.
+/// Timeout of a leadership transfer request, which includes the first step of the target's election.
 const TRANSFER_DEADLINE: Duration = Duration::from_millis(1000);
 
-/// A greeting is answered at once by whoever is alive.
+/// Timeout of a `Greet` request. A live manager responds immediately.
 const GREET_DEADLINE: Duration = Duration::from_millis(750);
 
-/// No piece of a snapshot may take longer than this to be taken off our hands.
+/// Timeout for the connection to accept one snapshot chunk.
 const PIECE_DEADLINE: Duration = Duration::from_secs(10);
 
-/// A whole snapshot, with its installation.
+/// Timeout for sending and installing a whole snapshot.
 const SNAPSHOT_DEADLINE: Duration = Duration::from_secs(600);
 
-/// Pieces read ahead of the network.
+/// Number of snapshot chunks read ahead of the network.
 const PIECES_AHEAD: usize = 4;
 
-/// Makes one `Network` per target and purpose.
+/// Creates one `Network` per peer and channel class.
 #[derive(Clone)]
 pub(crate) struct Factory {
     pub(crate) links: Arc<Links>,
@@ -92,7 +103,7 @@ impl RaftNetworkFactory<Types> for Factory {
     }
 }
 
-/// Calls one manager.
+/// The Raft client for one peer.
 pub(crate) struct Network {
     links: Arc<Links>,
     snapshots: Arc<Snapshots>,
@@ -101,7 +112,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    // Runs one call with its deadline, and notes what it says about the connection.
+    // Runs one request with a timeout, and updates the connection's health from the result.
     async fn call<T>(
         &self,
         lane: Lane,
@@ -129,7 +140,8 @@ impl Network {
     }
 
     fn hung_up(&self) -> Failed {
-        // Whoever answers there does not serve Raft any more; another may, at the same address.
+        // The peer has stopped serving Raft. Reconnect, because a new process may be listening at the same
+        // address.
         self.links.broken(self.target.raft_id, self.lane);
         unreachable(format!("manager {} ended the stream", self.target))
     }
@@ -144,7 +156,8 @@ impl Network {
             .map_err(|e| Status::unavailable(e.to_string()))
     }
 
-    /// Says that this manager is there. True when the other one answered.
+    /// Sends a `Greet` request and records the peer's round trip, status and version. Returns whether the
+    /// peer responded.
     pub(crate) async fn greet(&self, disk_full: bool) -> bool {
         let envelope = Some(self.links.envelope(self.target.raft_id));
         let request = wire::RaftGreetRequest { envelope, disk_full };
@@ -234,15 +247,15 @@ enum VoteKind {
     Pre,
 }
 
-// What went out on one stream.
+// Tracks the requests sent on one append stream.
 #[derive(Clone, Default)]
 struct Sent(Arc<Mutex<Outgoing>>);
 
 #[derive(Default)]
 struct Outgoing {
-    // When each request went out that has not been answered yet.
+    // The send time of each request that has no response yet, oldest first.
     unanswered: VecDeque<Instant>,
-    // No more follow.
+    // Whether the request stream has ended.
     ended: bool,
 }
 
@@ -277,7 +290,7 @@ struct Answering<'s> {
     network: &'s Network,
     responses: Streaming<wire::RaftAppendResponse>,
     sent: Sent,
-    // The target was lost and is back: this stream leads nowhere any more.
+    // Changes when the peer reconnects after being lost, which means that this stream is dead.
     returns: watch::Receiver<u64>,
     _requests: Loan<AppendEntriesRequest<Types>>,
 }
@@ -294,7 +307,8 @@ impl Answering<'_> {
             match response {
                 Ok(Ok(Some(response))) => return Some(self.answer(&response)),
                 Ok(Ok(None)) if self.sent.is_done() => return None,
-                // Must be an error: only then does Raft count this manager as lagging, and cuts the log without it.
+                // An early end must be an error. Only then does openraft treat the peer as lagging and purge
+                // the log without waiting for it.
                 Ok(Ok(None)) => return Some(Err(self.network.hung_up())),
                 Ok(Err(status)) => return Some(Err(self.network.failed(self.network.lane, &status))),
                 Err(_) => {}
@@ -383,8 +397,8 @@ impl RaftNetworkV2<Types> for Network {
     ) -> Result<VoteResponse<Types>, Failed> {
         let sent = Instant::now();
         let response = self.ask_vote(request, option, VoteKind::Pre).await?;
-        // Two managers whose pre-votes cross on the network would both campaign and split the vote. On a slow link
-        // that happens in most rounds, so the one with the lower id abandons this round.
+        // If two managers' pre-votes cross on the network, both would campaign and split the vote. On a slow
+        // link that happens in most rounds, so the one with the lower id abandons this round.
         if response.vote_granted && self.links.has_rival_since(sent) {
             return Err(unreachable(
                 "pre-vote abandoned for a concurrent candidate".into(),
@@ -434,7 +448,8 @@ impl RaftNetworkV2<Types> for Network {
     }
 }
 
-// Reads pieces and hands them to the network. Ending early makes the receiver refuse what it has.
+// Sends the snapshot's header and chunks into the request stream. On an error the stream ends early, and the
+// receiver discards the partial snapshot.
 async fn feed(
     head: wire::RaftSnapshotHead,
     mut reading: Reading,

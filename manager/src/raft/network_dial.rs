@@ -1,6 +1,6 @@
-//! Connections to the other managers, and what was last heard of them.
+//! The connection pool for the other managers, and the status that each peer last reported.
 //!
-//! How a connection is made (addresses, TLS, whom the other end must be) is the business of whoever implements `Dial`.
+//! The `Dial` implementation handles addresses, TLS and peer authentication.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,29 +18,32 @@ use super::latency::RoundTrips;
 use super::network_wire::{FORMAT, MAX_MESSAGE_BYTES};
 use super::types::Manager;
 
-/// Makes connections to managers.
+/// Opens connections to other managers.
 #[async_trait::async_trait]
 pub trait Dial: Send + Sync + 'static {
-    /// A new channel to `manager`, which may connect only when it is used. Its other end must prove to be that Node.
+    /// Returns a new channel to `manager`, which may connect lazily. The peer must authenticate as that
+    /// manager's node.
     async fn channel(&self, manager: &Manager) -> Result<Channel, DialError>;
 
-    /// The key that new channels show. One that was made with another will soon be turned away, and is not used again.
+    /// Returns the digest of the key that new channels present. Channels opened with another key are not
+    /// reused, because peers will soon reject them.
     fn own_key(&self) -> Option<Digest> {
         None
     }
 }
 
-/// Why no connection can even be tried.
+/// An error that prevents even a connection attempt.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot dial manager {manager}: {reason}")]
 pub struct DialError {
-    /// Whom.
+    /// The manager to dial.
     pub manager: Manager,
-    /// Why not.
+    /// The cause, such as an invalid node id.
     pub reason: String,
 }
 
-/// Heartbeats and votes must never wait behind entries, nor entries behind a snapshot: each has its own connection.
+/// The class of traffic on a connection. Each class has its own connection, so that heartbeats and votes
+/// never queue behind entries, nor entries behind a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
     Beat,
@@ -48,11 +51,12 @@ pub(crate) enum Lane {
     Bulk,
 }
 
-/// A connection that answered before and then nothing for so long is made anew: after a cable is back, a new one is there
-/// at once while the old one waits for its next retransmission.
+/// Time without a response after which an established connection is replaced. When a link comes back, a new
+/// connection works immediately, while the old one waits for its next TCP retransmission.
 const DEAD_AFTER: Duration = Duration::from_millis(1000);
 
-/// A connection that never answered yet may still be in its handshake, on a busy machine or a long line.
+/// The same limit for a connection that has never responded. It is longer, because the handshake may be slow
+/// on a busy machine or a distant link.
 const STILLBORN_AFTER: Duration = Duration::from_secs(3);
 
 struct Link {
@@ -72,7 +76,7 @@ impl Link {
     }
 }
 
-/// What a manager said of itself with its last answer.
+/// The status that a peer reported in its last response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Heard {
     pub(crate) at: Instant,
@@ -80,7 +84,7 @@ pub(crate) struct Heard {
     pub(crate) disk_full: bool,
 }
 
-/// All connections of this manager.
+/// The connections from this manager to its peers, and their health.
 pub(crate) struct Links {
     pub(crate) me: u64,
     pub(crate) level: u32,
@@ -93,16 +97,18 @@ pub(crate) struct Links {
 #[derive(Default)]
 struct Known {
     links: HashMap<(u64, Lane), Link>,
-    // As they are now: openraft goes on calling a manager where it was when it was first called.
+    // The members with their current addresses. openraft keeps using the address that it first had for a
+    // peer.
     members: Vec<Manager>,
     heard: HashMap<u64, Heard>,
-    // When each manager last sent a greeting. That shows that it can connect here, not that it can be reached.
+    // When each peer last sent a `Greet` request. This shows that the peer can connect to this manager, not
+    // that it is reachable.
     greeted_by: HashMap<u64, Instant>,
-    // From the last response to a greeting.
+    // Each peer's version, from its last `Greet` response.
     versions: HashMap<u64, String>,
-    // Those whose heartbeat connection was given up, until they answer over a new one.
+    // Peers that lost their heartbeat connection and have not responded on a new one yet.
     lost: HashSet<u64>,
-    // How often each came back.
+    // The number of times each peer has reconnected after being lost.
     returns: HashMap<u64, watch::Sender<u64>>,
     // When a manager with a higher id was last granted a pre-vote.
     rival_at: Option<Instant>,
@@ -120,7 +126,7 @@ impl Links {
         }
     }
 
-    /// Where the members are reached from now on.
+    /// Updates the members' addresses.
     pub(crate) fn follow(&self, members: Vec<Manager>) {
         self.lock().members = members;
     }
@@ -165,7 +171,8 @@ impl Links {
             link.answered = Some(Instant::now());
         }
         if lane == Lane::Beat && known.lost.remove(&to) {
-            // It is back. What was open before is as good as dead, however long its retransmissions would take to show.
+            // The peer is back. Drop its other connections, which would stall until their next TCP
+            // retransmission.
             known.links.remove(&(to, Lane::Log));
             known.links.remove(&(to, Lane::Bulk));
             known
@@ -191,7 +198,7 @@ impl Links {
         }
     }
 
-    /// Changes when a manager that was lost is back.
+    /// Returns a receiver that changes whenever the peer reconnects after being lost.
     pub(crate) fn returns_of(&self, to: u64) -> watch::Receiver<u64> {
         self.lock().returns.entry(to).or_default().subscribe()
     }
@@ -237,7 +244,7 @@ impl Links {
         }
     }
 
-    /// Whether a manager with a higher id was granted a pre-vote at or after `since`.
+    /// Returns whether a manager with a higher id was granted a pre-vote at or after `since`.
     pub(crate) fn has_rival_since(&self, since: Instant) -> bool {
         self.lock().rival_at >= Some(since)
     }

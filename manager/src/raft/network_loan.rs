@@ -1,7 +1,8 @@
-//! Requests that are lent to a connection for as long as their answers are listened to, and not a moment longer.
+//! A request stream that can be revoked as soon as the caller stops reading the responses.
 //!
-//! A connection goes on reading the body of a call that was given up. All of openraft's streams to one manager draw from one
-//! source: what the old call took would be missing in the new one, and is not sent again before another entry is written.
+//! A connection keeps reading the request body of an abandoned RPC, and all of openraft's streams to one peer
+//! read from the same source. Without revocation, the old RPC would consume requests that the new one needs,
+//! and openraft does not resend them until another entry is written.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
@@ -9,7 +10,7 @@ use std::task::{Poll, Waker};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 
-/// Takes the requests back when it is dropped: whoever reads them finds their end.
+/// Revokes the request stream when dropped. The reader then sees the end of the stream.
 pub(super) struct Loan<T>(Arc<Mutex<Lent<T>>>);
 
 struct Lent<T> {
@@ -17,7 +18,7 @@ struct Lent<T> {
     reader: Waker,
 }
 
-/// The loan, and what the connection reads.
+/// Wraps `requests`, and returns the guard and the stream for the connection to read.
 pub(super) fn lend<T>(requests: BoxStream<'static, T>) -> (Loan<T>, impl Stream<Item = T>) {
     let lent = Arc::new(Mutex::new(Lent {
         requests: Some(requests),
@@ -38,7 +39,8 @@ pub(super) fn lend<T>(requests: BoxStream<'static, T>) -> (Loan<T>, impl Stream<
 impl<T> Drop for Loan<T> {
     fn drop(&mut self) {
         let mut lent = lock(&self.0);
-        // Here, and not when they are read next: they hold a lock of their source, and a stalled connection never reads.
+        // Drop the stream here, not at the next poll: it holds a lock on its source, and a stalled connection
+        // never polls.
         lent.requests = None;
         lent.reader.wake_by_ref();
     }

@@ -1,6 +1,6 @@
-//! The answering side: hands what other managers send to Raft.
+//! The server side of the Raft transport. Passes requests from other managers to openraft.
 //!
-//! Who may call at all is decided before, by the call table.
+//! The authorization layer has already checked the caller.
 
 use std::sync::{Arc, Mutex};
 
@@ -20,13 +20,13 @@ use super::network_wire::{
 use super::snapshot::{Snapshots, Stored, Writing};
 use super::types::{Raft, Types};
 
-/// A snapshot may not be larger than this.
+/// Maximum size of a received snapshot.
 const MAX_SNAPSHOT_BYTES: u64 = 4 * 1024 * 1024 * 1024;
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, Stored>;
 type Answers = std::pin::Pin<Box<dyn Stream<Item = Result<wire::RaftAppendResponse, Status>> + Send>>;
 
-/// Serves `shoal.v1.Raft`.
+/// The handler of the `shoal.v1.Raft` gRPC service.
 #[derive(Clone)]
 pub struct Service {
     pub(crate) raft: Raft,
@@ -38,7 +38,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// The tonic service, with the limits of this room.
+    /// Returns the tonic server, configured with Raft's message size limits.
     pub fn into_server(self) -> RaftServer<Service> {
         RaftServer::new(self)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
@@ -52,8 +52,9 @@ impl Service {
         let request = message?;
         check(request.envelope.as_ref(), self.me)?;
         if let (true, Some(full)) = (self.brings_command(&request), self.disk.full()) {
-            // Heartbeats still pass, so this manager keeps following and votes, and goes on when there is room. So does
-            // a new leader's first entry, a few bytes of the reserve's room: without it nobody could read.
+            // Only new commands are rejected. Heartbeats pass, so this manager keeps following and voting,
+            // and catches up once it has space. A new leader's blank entry also passes and takes a few bytes
+            // of the reserve, because reads cannot be served until it is committed.
             return Err(Status::resource_exhausted(format!(
                 "the disk is full: {} needs {} more bytes free",
                 full.path.display(),
@@ -63,7 +64,8 @@ impl Service {
         append_in(request)
     }
 
-    // A new leader that does not know yet how far this log goes also sends what is in it already.
+    // Returns whether the request has a command beyond the local log. A new leader that does not know this
+    // log's length yet also resends stored entries.
     fn brings_command(&self, request: &wire::RaftAppendRequest) -> bool {
         let last = self.raft.metrics().borrow_watched().last_log_index;
         request.entries.iter().any(|entry| {
@@ -159,7 +161,8 @@ impl RaftService for Service {
                     None
                 }
             });
-        // Ends at the first message that is refused; the refusal follows the answers to what came before it.
+        // End the stream at the first rejected request. Its error is sent after the responses to the earlier
+        // requests.
         let requests = requests
             .take_while(|r| std::future::ready(r.is_some()))
             .filter_map(std::future::ready);
@@ -241,7 +244,7 @@ impl RaftService for Service {
     ) -> Result<Response<wire::RaftGreetResponse>, Status> {
         let greeting = request.get_ref();
         check(greeting.envelope.as_ref(), self.me)?;
-        // A manager whose log has stopped is not there, even though its process still answers.
+        // A manager must not count as reachable once Raft has stopped, even if its process still responds.
         self.raft
             .metrics()
             .borrow_watched()

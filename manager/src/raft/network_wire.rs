@@ -1,4 +1,4 @@
-//! Our messages in openraft's words and back. Decides nothing.
+//! Conversions between Shoal's protobuf messages and openraft's types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,15 +14,16 @@ use super::types::{
     term_of,
 };
 
-/// Format of the messages between managers.
+/// Format version of the messages between managers.
 pub(crate) const FORMAT: u32 = 1;
 
-/// A message holds entries of about 1 MiB together, or one of up to 1 MiB, and their frame.
+/// The gRPC message size limit. A message holds about 1 MiB of entries, or a single entry of up to 1 MiB,
+/// plus framing.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 
 pub(crate) type AppendResult = Result<Option<LogId>, StreamAppendError<Types>>;
 
-/// Refuses a message that is for somebody else, or newer than this program.
+/// Rejects a message that is addressed to another manager or has a newer format.
 pub(crate) fn check(envelope: Option<&wire::RaftEnvelope>, me: u64) -> Result<(), Status> {
     let envelope = envelope.ok_or_else(|| missing("envelope"))?;
     if envelope.format > FORMAT {

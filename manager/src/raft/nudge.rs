@@ -1,8 +1,8 @@
-//! Moves a log on that stands still though a quorum is in touch.
+//! Writes a no-op entry when commits stall although a quorum is reachable.
 //!
-//! openraft may lose the word that a manager took an entry, seen where the group changes just after that manager came
-//! back: everybody has the entry, the leader does not know it, and nothing is sent again before another entry is
-//! written. Then an entry of nothing is written.
+//! openraft can lose a follower's acknowledgement, for example when the membership changes just after that
+//! follower reconnects. All managers then have the entry, but the leader cannot commit it and resends no
+//! request until another entry is written.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use super::handle::RaftHandle;
 use super::latency::MAX_ROUND_TRIP;
 use super::types::Command;
 
-/// An entry that waits from one look to the next, while nothing else is committed, waits too long. A normal commit
-/// takes one round trip.
+/// Poll interval. The log counts as stalled if entries are pending at two consecutive polls with the same
+/// commit index. A normal commit takes one round trip.
 const LOOK: Duration = MAX_ROUND_TRIP.saturating_mul(2);
 
-/// Between two entries of nothing at most this long.
+/// How long to wait for a no-op entry to commit before polling again.
 const DEADLINE: Duration = Duration::from_secs(2);
 
-/// Looks for as long as this manager runs.
+/// Polls for stalled commits until the manager stops.
 pub(crate) async fn run(handle: RaftHandle) {
     let mut waited_since = None;
     loop {
@@ -29,7 +29,7 @@ pub(crate) async fn run(handle: RaftHandle) {
         if waits_since.is_some() && waits_since == waited_since {
             tracing::debug!(committed = ?waits_since, "the log stands still: an entry of nothing is written");
             let write = handle.inner.raft.client_write(Command(Arc::from([])));
-            // Whoever wrote the entry that waits is told; of this one there is nothing to tell.
+            // The result is not needed. The proposer of the stalled entry gets its own.
             drop(timeout(DEADLINE, write).await);
         }
         waited_since = waits_since;

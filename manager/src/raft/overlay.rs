@@ -1,7 +1,7 @@
-//! A log file that is tried on: read from the disk, written only in memory.
+//! A copy-on-write redb backend that reads from the log file and keeps all writes in memory.
 //!
-//! Opening a redb file may repair it. A damaged log must be left as it is, so it is first opened through this, and only
-//! what passes every check is opened for good.
+//! redb may repair a file when opening it, but a damaged log must stay unmodified. The log is therefore
+//! validated through this backend first, and opened for writing only if it passes.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -16,10 +16,10 @@ use redb::{BackendError, StorageBackend};
 
 const BLOCK_BYTES: u64 = 4096;
 
-/// The backend.
+/// A log file with an in-memory layer of modified blocks.
 #[derive(Debug)]
 pub(crate) struct Overlay {
-    // Holds the lock, so that nobody writes to the file meanwhile.
+    // Holds the file lock, which keeps other processes from writing during validation.
     lock: FileBackend,
     file: File,
     over: Mutex<Over>,
@@ -28,7 +28,8 @@ pub(crate) struct Overlay {
 #[derive(Debug)]
 struct Over {
     len: u64,
-    // Of the file, that still count: a file that was cut and grew again reads as zeros there.
+    // Length of the file's prefix that is still valid. After a truncation and regrowth, the rest reads as
+    // zeros.
     file_len: u64,
     blocks: BTreeMap<u64, Box<[u8]>>,
 }
@@ -65,7 +66,7 @@ impl Overlay {
     }
 }
 
-/// Which part of which blocks a range covers: block number, offset in it, length.
+/// Splits a byte range at block boundaries into (block number, offset in the block, length).
 fn pieces(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, usize)> {
     let end = offset + len as u64;
     let mut at = offset;

@@ -1,7 +1,7 @@
-//! The bytes of what is written to disk: entries, votes, positions, memberships.
+//! The on-disk encoding of entries, votes, log ids and memberships.
 //!
-//! Our own layout, never openraft's: an upgrade of that crate must not change what is on disk. Format numbers are in the
-//! seal around each record and in the log's meta table.
+//! The layout is independent of openraft's, so that upgrading that crate cannot change the files. Format
+//! versions are stored in each record's seal and in the log's meta table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-/// A record that opened but does not read as what it should be.
+/// An error from decoding a record that was decrypted successfully.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the record reads wrong: {0}")]
 pub(crate) struct RecordError(pub(crate) &'static str);
@@ -85,7 +85,7 @@ pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<LogId, RecordError> {
     Ok(id)
 }
 
-/// What a snapshot file says about itself.
+/// Encodes a snapshot's header: its last log id and membership.
 pub(crate) fn encode_position(last: Option<&LogId>, membership: &StoredMembership) -> Vec<u8> {
     let mut out = Vec::new();
     put_optional(&mut out, last);
@@ -163,7 +163,7 @@ impl<'a> Input<'a> {
 
     fn count(&mut self) -> Result<usize, RecordError> {
         let count = self.u64()?;
-        // Nothing counted here takes less than a byte, so a larger count cannot be true.
+        // Each item takes at least one byte, so a larger count is invalid.
         if count > self.0.len() as u64 {
             return Err(RecordError("it counts more than it holds"));
         }
@@ -212,7 +212,7 @@ impl<'a> Input<'a> {
                 },
             );
         }
-        // A group that nobody has founded yet has no voters, which openraft calls invalid when asked to check.
+        // An uninitialized group has no voters, which openraft's validation would reject.
         if configs.is_empty() && managers.is_empty() {
             return Ok(Membership::default());
         }

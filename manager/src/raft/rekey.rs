@@ -1,6 +1,8 @@
-//! Changes the key of this manager's disk while it runs: the new key is kept, all is sealed anew, the old key goes.
+//! Online rotation of the encryption key: stores a new key, reseals the log and the snapshots, then deletes
+//! the old key.
 //!
-//! Between the first and the last step both keys are on the disk, so a crash loses nothing and the next call goes on.
+//! Both keys are on disk until the last step, so a crash loses no data and the next call finishes the
+//! rotation.
 
 use std::io;
 
@@ -10,21 +12,23 @@ use zeroize::Zeroizing;
 use super::handle::RaftHandle;
 
 impl RaftHandle {
-    /// How the disk is locked.
+    /// Returns the autolock generation and unlock key of the key file.
     pub async fn autolock(&self) -> Autolock {
         self.inner.keyring.lock().await.autolock()
     }
 
-    /// What is locked away with its keys.
+    /// Returns the caller's data that is locked in the key file.
     pub async fn deposit(&self) -> Zeroizing<Vec<u8>> {
         Zeroizing::new(self.inner.keyring.lock().await.deposit().to_vec())
     }
 
-    /// Puts the disk under `lock`, and `deposit` with it, where that is newer than the one it has. Whoever knew the key
-    /// before may have seen what it opened: so the key of the records is replaced, too.
+    /// Applies `lock` to the key file and stores `deposit` in it, if `lock` has a newer generation. Also
+    /// finishes an interrupted rotation.
+    ///
+    /// The record key is rotated too, because a holder of the old unlock key may have read it.
     ///
     /// # Errors
-    /// When the disk says no. The call may be repeated.
+    /// Fails on an I/O error. The call can be retried.
     pub async fn rekey(&self, lock: &Autolock, deposit: &[u8]) -> io::Result<()> {
         let mut keyring = self.inner.keyring.lock().await;
         if lock.generation > keyring.autolock().generation {

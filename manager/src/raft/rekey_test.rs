@@ -1,4 +1,4 @@
-//! A change of keys loses nothing, and leaves nothing that the old ones open.
+//! Tests that key rotation loses no data and leaves no record that an old key can open.
 
 use std::fs;
 
@@ -15,7 +15,7 @@ fn lock(generation: u8) -> Autolock {
     }
 }
 
-/// One manager with snapshots, and more entries behind them than are sealed anew at once.
+/// Starts one manager with snapshots and more log entries than fit in one reseal batch.
 async fn with_history() -> Group {
     let group = Group::of(1, |config| {
         (config.snapshot.entries, config.snapshot.kept) = (20, 40)

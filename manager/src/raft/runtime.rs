@@ -20,7 +20,7 @@ impl RaftRuntime {
     /// Runs [`super::start`] on a new runtime.
     ///
     /// # Errors
-    /// When the threads cannot be created, or the log cannot be opened.
+    /// Fails if the threads cannot be created or the log cannot be opened.
     pub async fn start(
         config: RaftConfig,
         machine: Arc<dyn Machine>,

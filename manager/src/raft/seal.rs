@@ -1,6 +1,19 @@
-//! Encryption at rest: every record and snapshot is sealed with a key that only this manager has.
+//! Encryption at rest. Log records and snapshots are sealed with AES-256-GCM under a key that only this
+//! manager has.
 //!
-//! The keys live in the key ring. They must never be logged, sent or derived from anything.
+//! Root keys are stored in the key ring. They are random, and must never be logged, sent to another host or
+//! derived from other data.
+//!
+//! At each start and each key rotation, the sealer picks a random session id and derives a session key from
+//! the root key with HKDF-SHA256. The nonce is a counter, so it is never reused with the same session key. A
+//! sealed record has this layout:
+//!
+//! ```text
+//! format (1 byte) | session id (16) | counter (8) | ciphertext | tag (16)
+//! ```
+//!
+//! The caller's context, such as an entry's index, is authenticated as associated data. A record that was
+//! moved to another position therefore fails to open.
 
 use std::collections::HashMap;
 use std::io;
@@ -13,7 +26,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
 use zeroize::Zeroizing;
 
-/// Format of sealed records.
+/// Format version of sealed records.
 const FORMAT: u8 = 1;
 pub(super) const KEY_LEN: usize = 32;
 const SESSION_LEN: usize = 16;
@@ -24,10 +37,11 @@ const HEAD_LEN: usize = 1 + SESSION_LEN + COUNTER_LEN;
 /// Bytes that sealing adds to a record.
 pub(crate) const OVERHEAD: usize = HEAD_LEN + TAG_LEN;
 
-/// Keys of past runs kept ready. A run seals under a key of its own, so a log holds records of as many runs as it spans.
+/// Maximum number of cached session keys, and of root keys. A log has records from one session for each
+/// restart that it spans.
 const MAX_SESSIONS: usize = 256;
 
-/// Why a key file or a sealed record cannot be used.
+/// An error from using the key file or opening a sealed record.
 #[derive(Debug, thiserror::Error)]
 pub enum SealError {
     /// Reading or writing the key file failed.
@@ -35,52 +49,52 @@ pub enum SealError {
     Io {
         /// The key file.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The key file is not one.
+    /// The key file is malformed or accessible to other users.
     #[error(
         "key file {path} is damaged: {reason}; restore it from a backup of this manager's data directory"
     )]
     BadKey {
         /// The key file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The check that failed.
         reason: String,
     },
-    /// The key file needs the unlock key, and this is not it.
+    /// The key file is locked, and the unlock key is missing or wrong.
     #[error(
         "that is not the unlock key of this manager; if it was away while the key was rotated, it needs the one before"
     )]
     Locked,
-    /// A newer Shoal wrote this.
+    /// The data was written by a newer version of Shoal.
     #[error("sealed in format {found}, this program knows formats up to {known}; run the newer version")]
     Newer {
-        /// The format on disk.
+        /// The format version on disk.
         found: u8,
-        /// The newest format known.
+        /// The newest supported format version.
         known: u8,
     },
-    /// The record was changed, cut, or sealed under another key.
+    /// The record was modified, truncated or sealed with another key.
     #[error("the seal does not hold: changed on disk, or sealed under another key")]
     Broken,
 }
 
-/// Seals and opens records. One per process and data directory.
+/// Seals and opens records. A process has one per data directory.
 pub(crate) struct Sealer {
     keys: ArcSwap<Keys>,
     counter: AtomicU64,
     opened: Mutex<HashMap<[u8; SESSION_LEN], LessSafeKey>>,
 }
 
-/// What a manager's records are sealed with.
+/// A root key, from which session keys are derived.
 pub(super) type Key = [u8; KEY_LEN];
 
-/// Names a key of one run.
+/// The random id of a session key.
 pub(super) type Session = [u8; SESSION_LEN];
 
 struct Keys {
-    /// The newest, which seals, and then those before, which only open.
+    /// The current root key, followed by previous ones that are used only for opening.
     roots: Vec<Prk>,
     session: Session,
     key: LessSafeKey,
@@ -116,19 +130,20 @@ impl Sealer {
         }
     }
 
-    /// Seals with `key` from now on. What was sealed before still opens in this run.
+    /// Makes `key` the root key for new records. This sealer can still open older records.
     pub(super) fn turn_to(&self, key: &Key) {
         self.keys.store(Arc::new(Keys::new(key, &self.keys.load().roots)));
     }
 
-    /// Changes whenever the key does.
+    /// Returns the current session id, which changes with every key rotation.
     pub(super) fn session(&self) -> Session {
         self.keys.load().session
     }
 
-    /// Seals `plain`. `context` says what and where the record is; it is not stored, and opening needs the same.
+    /// Seals `plain`. `context` identifies the record's kind and position. It is not stored, and opening
+    /// requires the same value.
     pub(crate) fn seal(&self, context: &[u8], plain: &[u8]) -> Vec<u8> {
-        // A run has a key of its own, so a counter is never used twice under one key.
+        // Each session has its own key, so a counter value is never reused with the same key.
         let counter = self.counter.fetch_add(1, Ordering::Relaxed);
         let keys = self.keys.load();
         let mut out = Vec::with_capacity(plain.len() + OVERHEAD);
@@ -143,7 +158,7 @@ impl Sealer {
         out
     }
 
-    /// Opens what [`Self::seal`] made with the same context, in this run or an earlier one.
+    /// Opens a record that [`Self::seal`] sealed with the same context, in this or an earlier session.
     pub(crate) fn open_record(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, SealError> {
         match sealed.first() {
             Some(&FORMAT) => {}

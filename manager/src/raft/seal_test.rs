@@ -1,4 +1,4 @@
-//! What the seal must hold.
+//! Tests of record sealing and the key file.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

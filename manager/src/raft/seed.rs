@@ -12,16 +12,16 @@ use super::snapshot::Snapshots;
 use super::start::make_dir;
 use super::types::{Manager, Membership, SnapshotMeta, StoredMembership, log_id};
 
-/// Raft ids stay below 2^53, so that every JSON reader gets them right.
+/// Raft ids stay below 2^53, so that every JSON parser represents them exactly.
 const MAX_RAFT_ID: u64 = (1 << 53) - 1;
 
-/// A Raft id that no manager has had.
+/// Returns a new random Raft id.
 pub(crate) fn new_raft_id() -> u64 {
     rand::random_range(1..=MAX_RAFT_ID)
 }
 
-/// Fills the empty directory of `config`, so that [`super::start`] finds `me` as the only member and `snapshot` as the state at
-/// `index`. After an error the caller must empty the directory again.
+/// Populates the empty directory of `config`, so that [`super::start`] finds `me` as the only member and
+/// `snapshot` as the state at `index`. After an error, the caller must empty the directory again.
 pub(crate) async fn seed(config: RaftConfig, me: Manager, index: u64, snapshot: Vec<u8>) -> io::Result<()> {
     let (last, raft_id) = (log_id(1, index), me.raft_id);
     let members = Membership::new(vec![BTreeSet::from([raft_id])], BTreeMap::from([(raft_id, me)]));

@@ -1,6 +1,12 @@
-//! Sealed snapshot files: written beside, synced, renamed; the newest two are kept.
+//! Encrypted snapshot files. A snapshot is written to a `.part` file, synced and renamed to `.snap`. The
+//! newest two are kept.
 //!
-//! A file is read and written piece by piece, so an encoded state is never in memory as a whole.
+//! Files are read and written in chunks, so the encoded state is never in memory as a whole. Each record
+//! after the format version is sealed and prefixed with its length:
+//!
+//! ```text
+//! magic | format version | header (last log id, membership) | chunk ... | end marker
+//! ```
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -18,35 +24,35 @@ use super::types::{LogId, SnapshotMeta, term_of};
 const MAGIC: &[u8; 8] = b"SHOALSNP";
 const FORMAT: u32 = 1;
 
-/// Plain bytes sealed together.
+/// Plaintext size of one chunk.
 const PIECE_BYTES: usize = 256 * 1024;
 
-/// Sealed bytes a piece may have, so that a damaged length does not ask for all memory.
+/// Maximum size of a sealed chunk. It bounds the allocation for a corrupt length prefix.
 const MAX_SEALED_BYTES: usize = PIECE_BYTES + 1024;
 
-/// Snapshots kept.
+/// Number of snapshots kept on disk.
 const KEPT: usize = 2;
 
-/// The directory of snapshots.
+/// The snapshot directory.
 pub(crate) struct Snapshots {
     dir: PathBuf,
     sealer: Arc<Sealer>,
-    // One at a time changes the files that are kept.
+    // Serializes changes to the `.snap` files.
     turn: Mutex<()>,
 }
 
-/// A snapshot on this disk: kept, or received and not yet taken over.
+/// A snapshot file: either a kept one, or a `.part` file that is not installed yet.
 #[derive(Debug, Clone)]
 pub(crate) struct Stored {
     pub(crate) path: PathBuf,
     pub(crate) meta: SnapshotMeta,
     pub(crate) size_bytes: u64,
-    /// What sealed when it was begun or found.
+    /// The sealer's session when the file was created or validated.
     session: Session,
 }
 
 impl Snapshots {
-    /// Opens the directory, drops what was never finished, and refuses a newer format.
+    /// Opens or creates the directory and deletes leftover `.part` files.
     pub(crate) fn open(dir: &Path, sealer: Arc<Sealer>) -> Result<Self, OpenError> {
         let at = |path: &Path, source| OpenError::Io {
             path: path.to_path_buf(),
@@ -66,8 +72,10 @@ impl Snapshots {
         })
     }
 
-    /// The newest snapshot that reads to its end. Damaged ones are refused loudly and an older one is tried: whether it
-    /// is of use is decided by the log, which must hold everything after it.
+    /// Returns the newest intact snapshot, or an error if all are damaged or the format is too new.
+    ///
+    /// A damaged snapshot is logged and the previous one is tried. That one is usable only if the log still
+    /// has all later entries.
     pub(crate) fn newest(&self) -> Result<Option<Stored>, OpenError> {
         let mut damaged = None;
         for path in self
@@ -91,7 +99,7 @@ impl Snapshots {
         damaged.map_or(Ok(None), Err)
     }
 
-    /// Starts a new file for what comes with `meta`.
+    /// Creates a `.part` file for the snapshot that `meta` describes.
     pub(crate) fn create(&self, meta: SnapshotMeta) -> io::Result<Writing> {
         let name = name_of(&meta);
         let path = self
@@ -124,11 +132,11 @@ impl Snapshots {
         Ok(writing)
     }
 
-    /// Makes a finished file the newest snapshot, and drops the oldest.
+    /// Renames a finished file to `.snap` and deletes all but the newest two snapshots.
     pub(crate) fn keep(&self, stored: &Stored) -> io::Result<Stored> {
         let _turn = self.turn.lock().expect("no holder of this lock panics");
         if stored.session != self.sealer.session() {
-            // The key was changed while it was written, and the old one may be gone from the disk.
+            // The key was rotated while the file was written, and the old key may already be deleted.
             self.write_anew(stored)?;
         }
         let path = self.dir.join(format!("{}.snap", name_of(&stored.meta)));
@@ -146,7 +154,7 @@ impl Snapshots {
         })
     }
 
-    /// Seals those that are kept with the key that is current. A damaged one that a newer has replaced is left.
+    /// Reseals the kept snapshots with the current key. Skips a damaged snapshot unless it is the newest.
     pub(crate) fn reseal(&self) -> io::Result<()> {
         let _turn = self.turn.lock().expect("no holder of this lock panics");
         let kept = self.kept()?;
@@ -168,12 +176,12 @@ impl Snapshots {
         sync_dir_of(&stored.path)
     }
 
-    /// A whole snapshot, synced. It is not kept yet.
+    /// Writes and syncs a complete `.part` file. Call `keep` to make it a kept snapshot.
     pub(crate) fn write_all(&self, meta: &SnapshotMeta, bytes: &[u8]) -> io::Result<Stored> {
         self.write_with(meta, |out| out.write_all(bytes))
     }
 
-    /// As [`Self::write_all`], with the bytes that `encode` writes.
+    /// Like [`Self::write_all`], but `encode` writes the content.
     pub(crate) fn write_with(
         &self,
         meta: &SnapshotMeta,
@@ -190,14 +198,13 @@ impl Snapshots {
         sink.writing.finish()
     }
 
-    /// Opens a snapshot for reading.
     pub(crate) fn read(&self, stored: &Stored) -> io::Result<Reading> {
         self.start(&stored.path)
             .map(|(reading, _)| reading)
             .map_err(io::Error::other)
     }
 
-    /// All of a snapshot.
+    /// Reads a whole snapshot into memory.
     #[cfg(test)]
     pub(crate) fn read_all(&self, stored: &Stored) -> io::Result<Vec<u8>> {
         let mut out = Vec::new();
@@ -205,7 +212,7 @@ impl Snapshots {
         Ok(out)
     }
 
-    // Oldest first: names sort by index, then term.
+    // Lists the kept snapshots, oldest first. File names sort by index, then by term.
     fn kept(&self) -> io::Result<Vec<PathBuf>> {
         let mut paths = Vec::new();
         for item in fs::read_dir(&self.dir)? {
@@ -281,7 +288,7 @@ impl Snapshots {
     }
 }
 
-/// A snapshot that is being written. Dropped unfinished, it leaves a file that the next start removes.
+/// Writes a snapshot file. If it is dropped unfinished, the file remains until the next start.
 pub(crate) struct Writing {
     out: BufWriter<File>,
     sealer: Arc<Sealer>,
@@ -304,12 +311,12 @@ impl Writing {
         Ok(())
     }
 
-    /// Syncs the file. It is not kept yet.
+    /// Writes the end marker and syncs the file, which keeps its `.part` name.
     pub(crate) fn finish(mut self) -> io::Result<Stored> {
         if !self.pending.is_empty() {
             self.flush_piece()?;
         }
-        // The end is sealed with the number of pieces, so that a cut between two of them shows.
+        // The end marker authenticates the chunk count, which detects truncation at a chunk boundary.
         let end = context("end", self.pieces);
         self.seal(&end, b"")?;
         self.out.flush()?;
@@ -317,7 +324,7 @@ impl Writing {
         Ok(self.stored)
     }
 
-    /// Removes what was written.
+    /// Deletes the partial file.
     pub(crate) fn abandon(self) {
         if let Err(error) = fs::remove_file(&self.stored.path) {
             tracing::warn!(path = %self.stored.path.display(), %error, "an unfinished snapshot stays behind");
@@ -340,7 +347,7 @@ impl Writing {
     }
 }
 
-/// Keeps the file's own error. Encoders wrap it, which would hide that the disk is full.
+/// A `Write` adapter that saves the original I/O error. Encoders wrap errors, which would hide a full disk.
 struct Sink {
     writing: Writing,
     failure: Option<io::Error>,
@@ -359,13 +366,13 @@ impl Write for Sink {
     }
 }
 
-/// A snapshot that is being read.
+/// Reads and authenticates a snapshot file.
 pub(crate) struct Reading {
     input: BufReader<File>,
     sealer: Arc<Sealer>,
     pieces: u64,
     ended: bool,
-    /// The rest of the current piece.
+    /// The unread rest of the current chunk.
     unread: VecDeque<u8>,
 }
 
@@ -379,7 +386,7 @@ impl Read for Reading {
 }
 
 impl Reading {
-    /// The next piece; `None` after the sealed end.
+    /// Returns the next chunk, or `None` after the end marker.
     pub(crate) fn next_piece(&mut self) -> io::Result<Option<Vec<u8>>> {
         if self.ended {
             return Ok(None);
@@ -424,7 +431,7 @@ impl Reading {
     }
 }
 
-/// The head holds the membership, which is small.
+/// Maximum size of the sealed header, which holds only a log id and the membership.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 
 fn context(part: &str, number: u64) -> Vec<u8> {

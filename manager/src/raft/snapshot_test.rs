@@ -1,4 +1,4 @@
-//! What snapshot files must hold.
+//! Tests of snapshot files: round trips, retention, corruption and key rotation.
 
 use super::*;
 use crate::raft::types::log_id;
@@ -66,7 +66,7 @@ fn a_damaged_or_cut_snapshot_gives_way_to_the_one_before() {
         let mut changed = whole.clone();
         changed[at] ^= 0x20;
         fs::write(&newest.path, &changed).unwrap();
-        // A changed format number reads as a newer one, which is refused as such.
+        // A corrupt format version looks like a newer format and is rejected as one.
         if (8..12).contains(&at) {
             assert!(matches!(snapshots.newest(), Err(OpenError::Newer { .. })));
         } else {

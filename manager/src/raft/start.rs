@@ -1,4 +1,4 @@
-//! Puts the room together, and keeps watch over it while it runs.
+//! Raft startup and background tasks: heartbeats, peer probes, log compaction and disk monitoring.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -29,22 +29,23 @@ use super::snapshot::Snapshots;
 use super::store::{Applied, MachineStore};
 use super::types::{Raft, Types};
 
-/// Between two looks at the disk while nothing is written.
+/// Interval for checking the free disk space between writes.
 const DISK_LOOK: Duration = Duration::from_secs(1);
 
-/// A snapshot that was asked for because the log grew large is waited for so long.
+/// Timeout for a snapshot that was triggered by the log's size.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(60);
 
-/// Entries kept behind a snapshot that was made because they are large.
+/// Number of entries kept in the log after a snapshot that was triggered by the log's size.
 const KEPT_LARGE_ENTRIES: u64 = 64;
 
-/// Between two tries to hand over the leadership from a full disk.
+/// Retry interval for transferring the leadership while the disk is full.
 const HAND_OVER_AGAIN: Duration = Duration::from_secs(2);
 
-/// Between two greetings of each other manager.
+/// Interval between `Greet` requests to each peer.
 const GREET_AGAIN: Duration = Duration::from_millis(500);
 
-/// Opens the log and starts taking part. A directory without a log gets one, with a raft id never used before.
+/// Opens the log and starts Raft with its background tasks. A directory without a log gets a new log with a
+/// new Raft id.
 pub async fn start(
     config: RaftConfig,
     machine: Arc<dyn Machine>,
@@ -140,7 +141,8 @@ pub(super) fn make_dir(dir: &Path) -> Result<(), OpenError> {
     })
 }
 
-// The only voter need not wait to find out that nobody else leads.
+// Starts an election immediately if this manager is the only voter, instead of waiting for the election
+// timeout.
 async fn stand_alone(handle: &RaftHandle) {
     let metrics = handle.inner.raft.metrics().borrow_watched().clone();
     let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
@@ -157,7 +159,6 @@ fn spawn_watchers(handle: &RaftHandle, leadership: watch::Sender<Leadership>, sn
     spawn(handle, watch_leadership(inner.raft.clone(), inner.me, leadership));
     spawn(handle, watch_size(inner.raft.clone(), applied, snapshot_bytes));
     spawn(handle, look_at_disk(inner.disk.clone()));
-    // Not the handle itself: it holds the tracker that waits for this task.
     spawn(handle, watch_disk(handle.clone()));
     spawn(handle, nudge::run(handle.clone()));
     spawn(handle, send_heartbeats(handle.clone()));
@@ -189,7 +190,8 @@ async fn watch_leadership(raft: Raft, me: u64, leadership: watch::Sender<Leaders
     }
 }
 
-// At most one heartbeat per follower is in flight, so a slow link gets one per round trip.
+// Triggers heartbeats on the leader. At most one per follower is in flight, so a slow link gets one per round
+// trip.
 async fn send_heartbeats(handle: RaftHandle) {
     loop {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
@@ -199,7 +201,8 @@ async fn send_heartbeats(handle: RaftHandle) {
     }
 }
 
-// A connection between any two managers is there, and known to be alive, before an election needs it.
+// Probes every peer periodically, so that a working connection exists between any two managers before an
+// election needs it.
 async fn greet_others(handle: RaftHandle) {
     loop {
         let members = handle.members();
@@ -211,7 +214,8 @@ async fn greet_others(handle: RaftHandle) {
     }
 }
 
-// Entries may be large: the log is also cut by its bytes, and then fewer are kept.
+// Compacts the log whenever the commands since the last snapshot exceed `limit_bytes`. Fewer entries are kept
+// than usual, because they are large.
 async fn watch_size(raft: Raft, mut applied: watch::Receiver<Applied>, limit_bytes: u64) {
     while applied
         .wait_for(|a| a.since_snapshot_bytes >= limit_bytes)
@@ -226,7 +230,8 @@ async fn watch_size(raft: Raft, mut applied: watch::Receiver<Applied>, limit_byt
     }
 }
 
-/// Builds a snapshot that includes the entry `upto`, and purges the log behind it.
+/// Builds a snapshot that includes the entry `upto`, and purges the log up to shortly before the snapshot's
+/// end.
 async fn cut(raft: &Raft, upto: u64) -> Result<(), openraft::errors::Fatal<Types>> {
     loop {
         let newest = raft.metrics().borrow_watched().snapshot;
@@ -259,7 +264,8 @@ async fn look_at_disk(disk: Arc<Disk>) {
     }
 }
 
-// A leader without room hands over, and does not stand again while others can.
+// While the disk is full, transfers the leadership away and does not campaign, unless this manager is the
+// only voter.
 async fn watch_disk(handle: RaftHandle) {
     let mut full = handle.inner.disk.watch();
     loop {
@@ -272,7 +278,7 @@ async fn watch_disk(handle: RaftHandle) {
             if handle.leadership_now().am_leader() && !alone {
                 handle.hand_over().await;
             }
-            // Woken early when there is room again.
+            // Wakes early when space is available again.
             let changed = tokio::time::timeout(HAND_OVER_AGAIN, full.wait_for(Option::is_none)).await;
             if matches!(changed, Ok(Err(_))) {
                 return;

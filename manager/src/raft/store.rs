@@ -1,6 +1,7 @@
-//! Drives the machine with committed entries, and keeps its snapshots.
+//! Adapts a `Machine` to openraft: applies committed entries, and builds and installs snapshots.
 //!
-//! The state itself is only in memory: after a start it is the newest snapshot and the committed entries after it.
+//! The state is held in memory only. At startup it is rebuilt from the newest snapshot and the committed
+//! entries after it.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -18,16 +19,16 @@ use super::types::{Entry, LogId, Payload, Reply, SnapshotMeta, StoredMembership,
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, Stored>;
 
-/// What the room knows of the machine's progress.
+/// The state machine's progress.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Applied {
-    /// The last entry applied.
+    /// The last applied entry.
     pub(crate) last: Option<LogId>,
-    /// Bytes of commands applied since the last snapshot, and their number.
+    /// Total size of the commands applied since the last snapshot.
     pub(crate) since_snapshot_bytes: u64,
 }
 
-/// openraft's view of the machine.
+/// The implementation of openraft's state machine trait.
 pub(crate) struct MachineStore {
     machine: Arc<dyn Machine>,
     snapshots: Arc<Snapshots>,
@@ -67,7 +68,7 @@ impl MachineStore {
         let mut bytes = 0;
         let reply = match entry.payload {
             Payload::Blank => Reply::default(),
-            // Written only to move the log on.
+            // An empty command is a no-op entry that restarts stalled replication.
             Payload::Normal(command) if command.0.is_empty() => Reply::default(),
             Payload::Normal(command) => {
                 bytes = command.0.len() as u64;
@@ -87,9 +88,9 @@ impl MachineStore {
     }
 }
 
-/// Encodes a moment of the machine into a file, off the path of entries.
+/// Encodes a copy of the state into a snapshot file in the background, while entries continue to be applied.
 pub(crate) struct Builder {
-    // In a lock only because openraft wants to share the builder, which a closure that runs once does not allow.
+    // The mutex only makes the builder `Sync`, which openraft requires and the closure is not.
     frozen: Mutex<Option<Frozen>>,
     meta: SnapshotMeta,
     snapshots: Arc<Snapshots>,
@@ -114,7 +115,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
             let write = || snapshots.keep(&snapshots.write_with(&meta, &frozen)?);
             disk.look(expected_bytes);
             match write() {
-                // The reserve is there for exactly this: a snapshot lets the log shrink.
+                // Release the reserve and retry, because a snapshot lets the log shrink.
                 Err(e) if is_no_space(&e) => {
                     disk.ran_out();
                     write()
@@ -184,7 +185,7 @@ impl RaftStateMachine<Types> for MachineStore {
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, stored: Stored) -> io::Result<()> {
         let (snapshots, machine) = (self.snapshots.clone(), self.machine.clone());
         let kept = tokio::task::spawn_blocking(move || {
-            // On disk first: the log before it is dropped as soon as this returns.
+            // Make the snapshot durable first, because the log is purged up to it as soon as this returns.
             let kept = snapshots.keep(&stored)?;
             machine
                 .restore(&mut snapshots.read(&kept)?)

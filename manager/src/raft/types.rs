@@ -1,6 +1,7 @@
-//! The words of this room in openraft's grammar: what an entry, a reply and a member are.
+//! The openraft type configuration: commands, replies and members.
 //!
-//! Nothing outside this room may see openraft's types; `Manager` is ours and is also what openraft stores per member.
+//! openraft's types must not leak out of the `raft` module. `Manager` is Shoal's own type, which openraft
+//! stores for each member.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
-    /// Textbook Raft: one leader per term, opaque commands, opaque replies.
+    /// Standard Raft, with one leader per term and opaque commands and replies.
     pub(crate) Types:
         D = Command,
         R = Reply,
@@ -28,7 +29,7 @@ pub(crate) type Membership = openraft::Membership<u64, Manager>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 
-/// One opaque entry. Cloning shares the bytes.
+/// The opaque payload of an entry. Clones share the bytes.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Command(pub(crate) Arc<[u8]>);
 
@@ -40,12 +41,12 @@ impl fmt::Debug for Command {
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Never the content: an entry may hold a secret, and this text ends up in logs.
+        // Never print the content: it may contain a secret, and this text is logged.
         write!(f, "command of {} bytes", self.0.len())
     }
 }
 
-/// What the machine answered to an entry.
+/// The state machine's reply to a command.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Reply(pub(crate) Vec<u8>);
 
@@ -58,11 +59,11 @@ impl fmt::Debug for Reply {
 /// One member of the Raft group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manager {
-    /// The member's number in the Raft group. Never used twice: a manager that comes back without its data is a new one.
+    /// The member's Raft id. It is never reused: a manager that returns without its data is a new member.
     pub raft_id: u64,
-    /// The Node's id.
+    /// The id of the manager's node.
     pub node: String,
-    /// Where it is reached, `host:port`.
+    /// The manager's `host:port`.
     pub address: String,
 }
 

@@ -1,6 +1,6 @@
-//! Reads the whole log file at the start and refuses it unless every record is what was written.
+//! Startup validation of the log file. Reads and authenticates every record.
 //!
-//! Must never repair, skip or shorten: what does not fit is an error.
+//! Every inconsistency is an error. The check must never repair, skip or truncate records.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::raft::record::{decode_log_id, decode_vote};
 use crate::raft::seal::{SealError, Sealer};
 use crate::raft::types::LogId;
 
-/// What is wrong with a log, before its path is known.
+/// A validation error that does not have the file's path yet.
 enum Wrong {
     Newer(u32),
     Seal(SealError),
@@ -54,13 +54,13 @@ impl From<TableError> for OpenError {
     }
 }
 
-/// Reads every record.
+/// Validates the format version and every record, and returns a summary of the log.
 pub(super) fn read_all(db: &Database, path: &Path, sealer: &Sealer) -> Result<Found, OpenError> {
     format_of(db).map_err(|w| w.at(path))?;
     found(db, sealer).map_err(|w| w.at(path))
 }
 
-/// The count of batches ever written to the file.
+/// Returns the number of batches ever written to the file.
 pub(super) fn writes_of(db: &Database, path: &Path) -> Result<u64, OpenError> {
     let read = || {
         let bytes = plain_meta(db, KEY_WRITES)?.ok_or_else(|| damage("its write count is missing"))?;
@@ -116,7 +116,7 @@ fn found(db: &Database, sealer: &Sealer) -> Result<Found, Wrong> {
     })
 }
 
-// The entries follow each other without a hole, and terms never fall.
+// Checks that indexes are consecutive and terms never decrease. Returns the last log id.
 fn entries(db: &Database, sealer: &Sealer, purged: Option<LogId>) -> Result<Option<LogId>, Wrong> {
     let table = db.begin_read()?.open_table(ENTRIES)?;
     let mut last = purged;

@@ -1,4 +1,4 @@
-//! What the durable log must hold: openraft's own suite, and damage, crashes and full disks.
+//! Tests of the durable log: openraft's storage suite, corruption, crashes and full disks.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -53,7 +53,7 @@ async fn texts(log: &mut Log) -> Vec<String> {
     entries.into_iter().map(text).collect()
 }
 
-/// All with one key: the suite hands a snapshot of one store to the next.
+/// Builds stores that share one key, because the suite passes snapshots between stores.
 struct Stores(tempfile::TempDir);
 
 impl StoreBuilder<Types, Log, MachineStore, tempfile::TempDir> for Stores {
@@ -70,7 +70,7 @@ impl StoreBuilder<Types, Log, MachineStore, tempfile::TempDir> for Stores {
     }
 }
 
-// The suite applies entries in orders that the ledger would call wrong.
+// A no-op state machine. The suite applies entries in orders that `Ledger` would reject.
 struct BlankLedger;
 
 impl crate::raft::Machine for BlankLedger {
@@ -161,7 +161,7 @@ async fn entries_larger_than_the_cache_are_read_back_in_order_and_in_bounded_mes
     log.close().await;
 }
 
-/// A log with a little of everything, closed; its directory, and its entries.
+/// Creates and closes a log with a vote, entries and a commit index. Returns its directory and entries.
 async fn written() -> (tempfile::TempDir, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path()).unwrap();
@@ -188,11 +188,12 @@ fn copy_of(dir: &Path) -> tempfile::TempDir {
     copy
 }
 
-/// Changes one byte at a time of the log in `dir`. Each time it must be whole or refused, and a refused one untouched.
+/// Corrupts the log in `dir` one byte at a time. Each copy must either open intact or be rejected unmodified.
+/// Returns the number of rejections.
 async fn whole_or_refused(dir: &Path, all: &[String]) -> usize {
     let whole = fs::read(log_path(dir)).unwrap();
     let mut refused = 0;
-    // Every byte of the head that means something, then a sample of all that is used.
+    // Cover every used byte of the header, then a sample of the other nonzero bytes.
     let places = (0..320)
         .chain((512..whole.len()).step_by(389))
         .filter(|at| *at < 320 || whole[*at] != 0);
@@ -235,7 +236,7 @@ async fn a_log_that_a_crash_left_open_and_that_is_damaged_is_not_taken_back_to_a
             .await
             .unwrap();
     }
-    // As kill -9 leaves it: never closed.
+    // Copy the log while it is open, as `kill -9` would leave it.
     let crashed = copy_of(dir.path());
     log.close().await;
     let all: Vec<String> = (0..20).map(|n| format!("entry {n}")).collect();
@@ -318,7 +319,7 @@ async fn a_log_under_another_key_is_refused() {
     assert!(said.contains("another key"), "{said}");
 }
 
-/// Keeps what reaches the file, so that a crash can be made of any part of it.
+/// Records all file operations, so that a test can simulate a crash at any point.
 #[derive(Debug, Default)]
 struct Recorder {
     steps: Mutex<Vec<Step>>,
@@ -351,7 +352,7 @@ impl Layer for Recorder {
     }
 }
 
-/// The bytes of the file, up to a crash.
+/// The contents of the log file at a simulated crash.
 #[derive(Clone)]
 struct Crashed(Vec<u8>);
 
@@ -379,8 +380,8 @@ fn whole(step: &Step) -> usize {
     }
 }
 
-/// Runs a few writes over a recorder. Returns the steps, the files beside the log, and after how many steps each entry
-/// was acknowledged.
+/// Appends a few entries through a `Recorder`. Returns the initial file, the recorded steps, the data
+/// directory, and the step count at which each entry was acknowledged.
 async fn recorded() -> (Crashed, Vec<Step>, tempfile::TempDir, Vec<usize>) {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path()).unwrap().close().await;
@@ -396,7 +397,7 @@ async fn recorded() -> (Crashed, Vec<Step>, tempfile::TempDir, Vec<usize>) {
     }
     let steps = recorder.steps.lock().unwrap().clone();
     log.close().await;
-    // The witness of the end would rightly refuse every earlier state of the log.
+    // The final high-water mark would correctly reject every earlier state of the log.
     fs::remove_file(dir.path().join("log.witness")).unwrap();
     (begin, steps, dir, acknowledged)
 }
@@ -456,7 +457,8 @@ async fn a_power_cut_that_keeps_any_part_of_what_was_not_synced_recovers() {
         let at_least = acknowledged.iter().filter(|a| **a <= n).count();
         for round in 0..4 {
             let mut file = synced.clone();
-            // Lengths are metadata, which file systems keep in order; pages come in any.
+            // File systems keep metadata such as the length in order. Any subset of the page writes may
+            // survive.
             let mut kept = |step: &&Step| {
                 dice = dice.rotate_left(13).wrapping_mul(0x9e37_79b9_7f4a_7c15);
                 dice & 1 == 1 || matches!(step, Step::Len(_))
@@ -478,12 +480,12 @@ async fn a_power_cut_that_keeps_any_part_of_what_was_not_synced_recovers() {
     }
 }
 
-/// Fails on order.
+/// Injects sync failures and disk-full errors on demand.
 #[derive(Debug, Default)]
 struct Faulty {
     sync_fails: AtomicBool,
     syncs: AtomicU64,
-    /// Offsets from here on have no room.
+    /// Writes beyond this offset fail with a disk-full error.
     room_ends: AtomicU64,
 }
 
@@ -570,7 +572,7 @@ async fn a_write_that_finds_no_room_frees_the_reserve_and_succeeds_with_it() {
     let big = "x".repeat(200 * 1024);
     let reserve = dir.path().join("reserve");
     let freed = faulty.clone();
-    // Giving up the reserve makes room, here as on a real disk.
+    // Deleting the reserve frees space, as on a real disk.
     let freeing = std::thread::spawn(move || {
         let until = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while reserve.exists() && std::time::Instant::now() < until {

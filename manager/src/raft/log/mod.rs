@@ -1,6 +1,24 @@
-//! The durable log: entries, vote and committed position, synced before they are acknowledged.
+//! The durable Raft log: entries, the vote and the commit index, stored in a redb file.
 //!
-//! It never repairs by forgetting. A file that is damaged, shortened or newer is refused with the ways out.
+//! An append updates the in-memory view immediately and queues the write. A single thread writes all queued
+//! changes in one transaction, syncs it, and then notifies openraft. Reads use the view's cache for recent
+//! entries and the file for older ones.
+//!
+//! ```text
+//! append ─┬─► in-memory view
+//!         └─► queue ─► writer thread ─► log.redb (synced) ─► log.witness ─► flush callback
+//! ```
+//!
+//! Invariants:
+//!
+//! - Entries and votes are synced before they are acknowledged, in the order of submission. The commit index
+//!   is written lazily.
+//! - The log is never repaired by dropping data. A file that is corrupt, truncated or in a newer format is
+//!   left unmodified, and the error names the remedy.
+//! - `log.witness` holds the number of synced batches. A log with fewer batches has lost writes and is
+//!   rejected.
+//! - After a failed sync, the log accepts no more writes and creates `log.suspect`. The next start then
+//!   copies all records to a new file.
 
 mod check;
 mod table;
@@ -30,31 +48,32 @@ use super::file::{Layer, sync_dir_of};
 use super::seal::Sealer;
 use super::types::{Entry, LogId, Manager, Membership, Payload, Types, Vote, log_id};
 
-/// Bytes of entries sent to another manager in one message, and read at once when they are applied.
+/// Maximum size of the entries in one replication message, or in one read while applying.
 const READ_BYTES: usize = 1024 * 1024 + 64 * 1024;
 
-/// Entries in one such message.
+/// Maximum number of entries in one replication message.
 const READ_ENTRIES: u64 = 512;
 
-/// Entries sealed anew in one write, so that Raft never waits long behind it.
+/// Number of entries resealed per write. It is small so that Raft's own writes do not wait long.
 const RESEAL_ENTRIES: u64 = 32;
 
-/// Terms that a manager skips when it goes on alone: more than the others can have had without it.
+/// Number of terms skipped when forcing a single-member group. It exceeds any term that the other managers
+/// can have reached in the meantime.
 const TERMS_SKIPPED: u64 = 1_000_000;
 
-/// Where the log is and what it stands on.
+/// The settings for opening a log.
 pub(crate) struct LogConfig {
-    /// The directory with the log's files. Exists.
+    /// The directory of the log files, which must exist.
     pub(crate) dir: PathBuf,
-    /// The raft id of a log that does not exist yet.
+    /// The Raft id to use if the log has to be created.
     pub(crate) new_raft_id: u64,
-    /// The last entry that the snapshots on disk contain.
+    /// The last entry in the newest snapshot on disk.
     pub(crate) snapshot: Option<LogId>,
-    /// Between the log and its file; none in the running program.
+    /// Test hooks for file I/O. `None` in production.
     pub(crate) layer: Option<Arc<dyn Layer>>,
 }
 
-/// The log. Clones are the same log.
+/// A handle to the log. Clones share the same log.
 #[derive(Clone)]
 pub(crate) struct Log {
     shared: Arc<Shared>,
@@ -75,7 +94,8 @@ impl Shared {
         self.view.lock().expect("no holder of this lock panics")
     }
 
-    // The file's pages in memory may differ from those on disk. The next start writes it anew.
+    // Marks the log for a rewrite at the next start. After a failed sync, the page cache may differ from the
+    // disk.
     fn suspect(&self) {
         let path = suspect_path(&self.dir);
         if let Err(error) = fs::write(&path, b"a sync of the log failed\n").and_then(|()| sync_dir_of(&path))
@@ -94,7 +114,7 @@ fn suspect_path(dir: &Path) -> PathBuf {
 }
 
 impl Log {
-    /// Opens the log and reads it all, or makes it.
+    /// Opens and validates the log, or creates it, and starts the writer thread.
     pub(crate) fn open(config: LogConfig, sealer: Arc<Sealer>, disk: Arc<Disk>) -> Result<Self, OpenError> {
         let path = log_path(&config.dir);
         let existed = path.exists();
@@ -103,7 +123,7 @@ impl Log {
             source,
         };
         let witness_path = config.dir.join("log.witness");
-        // An empty one saw nothing: it is made before the log's first write.
+        // An empty high-water mark file proves no writes, because it is created before the log.
         if !existed && fs::metadata(&witness_path).is_ok_and(|m| m.len() > 0) {
             return Err(OpenError::Damaged {
                 path,
@@ -132,12 +152,12 @@ impl Log {
         })
     }
 
-    /// The raft id this log belongs to.
+    /// Returns the Raft id that this log belongs to.
     pub(crate) fn raft_id(&self) -> u64 {
         self.raft_id
     }
 
-    /// True while nothing was ever written: no vote, no entry.
+    /// Returns whether the log has never stored a vote or an entry.
     pub(crate) fn is_pristine(&self) -> bool {
         let view = self.shared.view();
         view.vote.is_none() && view.last.is_none()
@@ -147,12 +167,12 @@ impl Log {
         &self.shared.sealer
     }
 
-    /// Seals every record with the key that is current.
+    /// Reseals every record with the current key.
     pub(crate) async fn reseal(&self) -> io::Result<()> {
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let first = index(self.shared.view().purged);
         let last = index(self.shared.view().last);
-        // From zero and to the end: the file may hold what the view has given up already.
+        // Cover all indexes: the file may still hold entries that the view has already dropped.
         let mut from = 0;
         for upto in (first..last).step_by(RESEAL_ENTRIES as usize).chain([u64::MAX]) {
             self.written(vec![Change::Reseal(from..upto)]).await?;
@@ -161,8 +181,10 @@ impl Log {
         Ok(())
     }
 
-    /// Appends a group of `me` alone, before Raft reads the log. All that the log holds will count, committed or not: the
-    /// others may have acknowledged it.
+    /// Appends a membership entry with `me` as the only voter. Must be called before Raft reads the log.
+    ///
+    /// This also commits all uncommitted entries in the log, because the other managers may have acknowledged
+    /// them.
     pub(crate) async fn go_alone(&self, me: Manager) -> io::Result<()> {
         let (vote, last) = {
             let view = self.shared.view();
@@ -187,13 +209,13 @@ impl Log {
         Ok(())
     }
 
-    /// Makes an empty log continue after the snapshot that ends at `last`.
+    /// Initializes an empty log to continue after a snapshot that ends at `last`.
     pub(crate) async fn continue_after(&self, last: LogId) -> io::Result<()> {
         let vote = Vote::new(last.leader_id.term, self.raft_id);
         self.written(vec![Change::Vote(vote), Change::Purge(last)]).await
     }
 
-    /// Writes what waits and closes the file.
+    /// Flushes the queued writes and closes the file.
     pub(crate) async fn close(&self) {
         self.queue.close().await;
     }
@@ -212,7 +234,8 @@ impl Log {
         let shared = self.shared.clone();
         let read = tokio::task::spawn_blocking(move || shared.table.read(on_disk, max_bytes)).await;
         let mut entries = read.map_err(io::Error::other)?.map_err(io::Error::other)?;
-        // What is on disk may have filled the page; then the newest must wait for the next one.
+        // If the disk read hit the size limit, the cached entries do not follow on and are left for the next
+        // read.
         let follows = match (entries.last(), newest.first()) {
             (Some(last), Some(first)) => last.log_id.index + 1 == first.log_id.index,
             _ => true,
@@ -237,7 +260,7 @@ fn compare(path: &Path, found: &Found, seen: Option<u64>, snapshot: Option<LogId
             acknowledged,
         });
     }
-    // A snapshot from the leader may be ahead of the log for a moment, and a crash may fall into it.
+    // A crash can happen while a snapshot from the leader is ahead of the log.
     let end = found.last.max(snapshot);
     match found.committed {
         Some(committed) if Some(committed) > end => Err(OpenError::Damaged {
@@ -251,7 +274,8 @@ fn compare(path: &Path, found: &Found, seen: Option<u64>, snapshot: Option<LogId
     }
 }
 
-// After a failed sync: every record is read, checked, and written to a new file that takes the old one's place.
+// Validates the log, copies every record to a new file and replaces the old file with it. Runs at startup
+// after a failed sync.
 fn write_anew(dir: &Path, sealer: &Arc<Sealer>) -> Result<(), OpenError> {
     let (path, new_path) = (log_path(dir), dir.join("log.redb.new"));
     let at = |path: &Path, source| OpenError::Io {
@@ -314,7 +338,7 @@ impl RaftLogReader<Types> for Log {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // A page at a time: a manager that catches up must not hold all it applies in memory.
+        // Read in pages, so that a manager that is catching up does not hold all entries in memory.
         let pages = futures::stream::try_unfold((self.clone(), bounds(&range)), |(log, range)| async move {
             if range.start >= range.end {
                 return Ok(None);
@@ -362,7 +386,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.shared.view().committed = committed;
-        // An older one read after a crash only means that the leader says it again.
+        // A stale commit index after a crash is harmless, because the leader sends the current one.
         self.queue.lazy(Change::Committed(committed))
     }
 
@@ -396,8 +420,8 @@ impl RaftLogStorage<Types> for Log {
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         self.shared.view().purge(upto);
-        // Ordered before whatever is appended next; durable with it. Purged entries that come back after a crash are
-        // in the snapshot and are purged again.
+        // There is no need to wait: the purge is queued before any later append and is durable no later than
+        // that append. Entries that reappear after a crash are covered by the snapshot and purged again.
         self.queue.write(vec![Change::Purge(upto)], 0, Done::Nobody).await
     }
 }

@@ -1,7 +1,7 @@
-//! The log's redb file: what is in it, how it is opened and checked, how a batch is written.
+//! The log's redb file: its schema, and how it is opened, read and written.
 //!
-//! Every value is sealed; only the format number and the write count are plain. Callers decide when; nothing here waits,
-//! caches or runs by itself.
+//! Every value is sealed except the format version and the write count. All calls are synchronous. Queueing
+//! and entry caching are left to the callers.
 
 use std::fs;
 use std::io;
@@ -22,7 +22,7 @@ use crate::raft::record::{RecordError, decode_entry, encode_entry, encode_log_id
 use crate::raft::seal::{SealError, Sealer};
 use crate::raft::types::{Entry, LogId, Vote};
 
-/// Format of the log file as a whole.
+/// Format version of the log file.
 pub(crate) const FORMAT: u32 = 1;
 
 pub(super) const ENTRIES: TableDefinition<u64, &[u8]> = TableDefinition::new("entries");
@@ -35,24 +35,24 @@ pub(super) const KEY_VOTE: &str = "vote";
 pub(super) const KEY_COMMITTED: &str = "committed";
 pub(super) const KEY_PURGED: &str = "purged";
 
-/// Memory that redb may use for pages, bytes. Recent entries are cached by the log itself.
+/// Size of redb's page cache. The log caches recent entries itself.
 const PAGE_CACHE_BYTES: usize = 2 * 1024 * 1024;
 
-/// One change of the file. A batch of them becomes durable as a whole or not at all.
+/// One change to the log file. A batch of changes is written atomically.
 #[derive(Debug, Clone)]
 pub(crate) enum Change {
     Put(Entry),
     Vote(Vote),
     Committed(Option<LogId>),
-    /// Drops everything after that index; everything, when there is none.
+    /// Deletes all entries after this index, or all entries if it is `None`.
     TruncateAfter(Option<u64>),
-    /// Drops everything up to and with that position.
+    /// Deletes all entries up to and including this log id.
     Purge(LogId),
-    /// Seals these entries, and what is no entry, with the key that is current.
+    /// Reseals these entries and the metadata with the current key.
     Reseal(Range<u64>),
 }
 
-/// Why a batch was not written, or a range not read.
+/// An error from reading or writing the log file.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TableError {
     #[error(transparent)]
@@ -82,7 +82,7 @@ pub(super) use from_redb;
 from_redb!(TableError, error => TableError::Redb(Box::new(error)),
     redb::TransactionError, redb::TableError, redb::StorageError, redb::CommitError);
 
-/// What a log file holds when it is opened.
+/// The metadata and last log id of a log file, read when it is opened.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
     pub(crate) raft_id: u64,
@@ -98,7 +98,7 @@ struct Opened {
     health: Health,
 }
 
-/// The open file. Readers share it; the one writer may close and open it again.
+/// The open log file. Readers share it, and the single writer may close and reopen it.
 pub(crate) struct Table {
     path: PathBuf,
     sealer: Arc<Sealer>,
@@ -107,8 +107,8 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Opens the file and reads every record of it, or makes it for `new_raft_id`. A file that does not pass, or whose
-    /// content `accept` refuses, is left as it is.
+    /// Opens the file and validates every record. A missing file is created for `new_raft_id`. A file that
+    /// fails validation or the `accept` check is left unmodified.
     pub(crate) fn open(
         path: &Path,
         sealer: Arc<Sealer>,
@@ -124,7 +124,7 @@ impl Table {
         Ok((Self::of(path, sealer, layer)?, found))
     }
 
-    // Beside, and renamed when it is whole: a crash in the middle leaves no log rather than half of one.
+    // Creates the file under a temporary name and renames it, so that a crash never leaves a partial log.
     fn create(path: &Path, sealer: &Arc<Sealer>, raft_id: u64) -> Result<(), OpenError> {
         let at = |source| OpenError::Io {
             path: path.to_path_buf(),
@@ -153,7 +153,7 @@ impl Table {
         })
     }
 
-    /// Writes a batch and syncs it. `writes` is the count of batches ever written, this one included.
+    /// Writes and syncs a batch. `writes` is the number of batches ever written, including this one.
     pub(crate) fn write(&self, changes: &[Change], writes: u64) -> Result<(), TableError> {
         self.with(|db| {
             let tx = db.begin_write()?;
@@ -166,7 +166,8 @@ impl Table {
         })
     }
 
-    /// Entries of `range` that are there, in order, until `max_bytes` are reached; at least one if there is one.
+    /// Reads the stored entries in `range`, in order, up to `max_bytes`. The first entry is returned even if
+    /// it exceeds the limit.
     pub(crate) fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, TableError> {
         self.with(|db| {
             let entries = db.begin_read()?.open_table(ENTRIES)?;
@@ -185,13 +186,13 @@ impl Table {
         })
     }
 
-    /// What went wrong last with the file.
+    /// Returns the last I/O failure on the file.
     pub(crate) fn last_failure(&self) -> Option<Failure> {
         let opened = self.opened.read().expect("no holder of this lock panics");
         opened.as_ref().and_then(|o| o.health.last_failure())
     }
 
-    /// Closes the file and opens it again, after a write that failed for want of room. Returns the writes it holds.
+    /// Closes and reopens the file after a write failed on a full disk. Returns the stored write count.
     pub(crate) fn reopen(&self) -> Result<u64, OpenError> {
         let mut opened = self.opened.write().expect("no holder of this lock panics");
         drop(opened.take());
@@ -289,7 +290,7 @@ impl Table {
     }
 }
 
-/// What an entry's seal is bound to: its place.
+/// Returns the associated data of an entry, which binds the sealed entry to its index.
 pub(super) fn entry_context(index: u64) -> Vec<u8> {
     [b"raft entry ".as_slice(), &index.to_le_bytes()].concat()
 }
@@ -305,7 +306,7 @@ pub(super) fn open_entry(sealer: &Sealer, index: u64, sealed: &[u8]) -> Result<E
     decode_entry(index, &plain).map_err(|source| TableError::Record { index, source })
 }
 
-// Without writing to it: whatever redb would repair is repaired in memory.
+// Validates the file without modifying it. Any repair by redb happens in memory only.
 fn try_on(path: &Path, sealer: &Sealer) -> Result<Found, OpenError> {
     let overlay = Overlay::open(path).map_err(|e| refused(path, e))?;
     let db = open_backend(path, overlay)?;
@@ -321,7 +322,7 @@ fn open_file(path: &Path, layer: Option<Arc<dyn Layer>>) -> Result<Opened, OpenE
 }
 
 fn open_backend(path: &Path, backend: impl StorageBackend) -> Result<Database, OpenError> {
-    // redb promises errors for what it checks, and may panic on a page that lies in a way it does not check.
+    // redb returns errors for the corruption that it checks for, but may panic on other corrupt pages.
     let opening = AssertUnwindSafe(|| {
         Builder::new()
             .set_cache_size(PAGE_CACHE_BYTES)

@@ -1,6 +1,7 @@
-//! What the log holds, as seen before it is on disk: ends, vote, and the newest entries.
+//! The in-memory view of the log, including writes that are not durable yet: the log bounds, the vote and a
+//! cache of the newest entries.
 //!
-//! Readers must find an entry as soon as it was appended. Entries leave the cache only once they are on disk.
+//! An entry must be readable as soon as it is appended, so the cache evicts only entries that are on disk.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -8,10 +9,10 @@ use std::ops::Range;
 use super::table::Found;
 use crate::raft::types::{Command, Entry, LogId, Payload, Vote};
 
-/// Bytes of commands kept in memory once they are on disk.
+/// Cache size above which durable entries are evicted.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
-/// What an entry costs beside its command.
+/// Size charged for an entry in addition to its command.
 const ENTRY_BYTES: usize = 96;
 
 #[derive(Debug)]
@@ -20,10 +21,10 @@ pub(crate) struct View {
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
     pub(crate) last: Option<LogId>,
-    // The newest entries without a hole; the last of them is `last`.
+    // The newest entries, consecutive and ending at `last`.
     newest: VecDeque<Entry>,
     bytes: usize,
-    // Everything before this index is on disk.
+    // All entries before this index are on disk.
     durable: u64,
 }
 
@@ -46,7 +47,7 @@ impl View {
         self.newest.push_back(entry.clone());
     }
 
-    /// Everything before `next` is on disk.
+    /// Records that all entries before `next` are on disk, and shrinks the cache to its limit.
     pub(crate) fn flushed(&mut self, next: u64) {
         self.durable = self.durable.max(next);
         while self.bytes > CACHE_BYTES && self.newest.front().is_some_and(|e| e.log_id.index < self.durable) {
@@ -75,8 +76,8 @@ impl View {
         }
     }
 
-    /// Splits a range into the part that must be read from disk and the entries that are here, at most `max_bytes` of
-    /// them, at least one if the first is here.
+    /// Splits `range` into the part to read from disk and the cached entries. Returns at most `max_bytes` of
+    /// cached entries, except that the first may exceed the limit.
     pub(crate) fn read(&self, range: Range<u64>, max_bytes: usize) -> (Range<u64>, Vec<Entry>) {
         let end = range.end.min(self.last.map_or(0, |l| l.index + 1));
         let start = range.start.max(self.purged.map_or(0, |p| p.index + 1));

@@ -1,7 +1,7 @@
-//! A small file beside the log that remembers how far it was acknowledged.
+//! The log's high-water mark: a small sidecar file that holds the number of durable batches.
 //!
-//! It is written after each batch and not synced, so it never says more than what is durable; a log that holds less was
-//! shortened, and is refused instead of believed.
+//! The mark is written, without a sync, after each batch is synced. It may lag behind the log but is never
+//! ahead of it. A log with fewer batches has therefore lost writes and is rejected.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -13,13 +13,14 @@ use crate::raft::seal::Sealer;
 
 const CONTEXT: &[u8] = b"raft witness";
 
-/// The open file.
+/// The open high-water mark file.
 pub(crate) struct Witness {
     file: File,
 }
 
 impl Witness {
-    /// Opens it, and says how many writes it saw. `None` where it says nothing: new, or torn by a power cut.
+    /// Opens the file and returns the stored batch count. The count is `None` if the file is new or was torn
+    /// by a power failure.
     pub(crate) fn open(path: &Path, sealer: &Sealer) -> io::Result<(Self, Option<u64>)> {
         let mut file = open_private(path)?;
         let mut bytes = Vec::new();
@@ -34,9 +35,9 @@ impl Witness {
         Ok((Witness { file }, seen.map(u64::from_le_bytes)))
     }
 
-    /// Remembers that `writes` batches are durable.
+    /// Records that `writes` batches are durable.
     pub(crate) fn saw(&self, sealer: &Sealer, writes: u64) -> io::Result<()> {
-        // Always the same length, well inside one sector.
+        // The record has a fixed length and fits in one sector.
         self.file
             .write_all_at(&sealer.seal(CONTEXT, &writes.to_le_bytes()), 0)
     }

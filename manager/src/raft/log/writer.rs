@@ -1,6 +1,6 @@
-//! The one thread that writes the log: whatever waits is written together and synced once.
+//! The log's writer thread. It writes all queued changes as one batch with a single sync (group commit).
 //!
-//! Votes and entries pass through the same queue, so they reach the disk in the order Raft asked for.
+//! Votes and entries share the queue, so they reach the disk in the order in which Raft submitted them.
 
 use std::io;
 use std::sync::Arc;
@@ -17,19 +17,19 @@ use super::witness::Witness;
 use crate::raft::file::Failure;
 use crate::raft::types::{Entry, Types};
 
-/// Bytes that may wait to be written, each order counting at least [`MIN_ORDER_BYTES`].
+/// Maximum size of the queued writes. Each write counts as at least [`MIN_ORDER_BYTES`].
 const QUEUE_BYTES: usize = 64 * 1024 * 1024;
 const MIN_ORDER_BYTES: usize = 1024;
 
-/// Bytes written with one sync.
+/// Size at which a batch stops taking more writes.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// How long the committed position may wait for something to be written with.
+/// How long a new commit index waits for another write to share a sync with.
 const COMMITTED_WAIT: Duration = Duration::from_millis(100);
 
-/// Who is told when an order is durable.
+/// The notification to send when a write is durable or has failed.
 pub(crate) enum Done {
-    /// Raft, asynchronously; everything before this index is then on disk.
+    /// openraft's flush callback, and the index before which all entries are then on disk.
     Flushed(IOFlushed<Types>, u64),
     Told(oneshot::Sender<io::Result<()>>),
     Nobody,
@@ -51,12 +51,12 @@ enum Order {
         done: Done,
         _room: OwnedSemaphorePermit,
     },
-    // Need not be synced by itself.
+    // A change that does not need its own sync.
     Lazy(Change),
     Close(oneshot::Sender<()>),
 }
 
-/// Hands orders to the thread.
+/// The sending side of the writer thread's queue.
 pub(crate) struct Queue {
     orders: Sender<Order>,
     room: Arc<Semaphore>,
@@ -88,7 +88,7 @@ impl Queue {
         ))
     }
 
-    /// Queues a write; waits while too much waits already.
+    /// Queues a write. Waits while the queue is full.
     pub(crate) async fn write(&self, changes: Vec<Change>, bytes: usize, done: Done) -> io::Result<()> {
         let permits = bytes.clamp(MIN_ORDER_BYTES, QUEUE_BYTES) as u32;
         let room = self
@@ -107,16 +107,16 @@ impl Queue {
             .map_err(|_| gone())
     }
 
-    /// Queues something that goes along with the next write.
+    /// Queues a change to be written with the next batch. It replaces an earlier lazy change.
     pub(crate) fn lazy(&self, change: Change) -> io::Result<()> {
         self.orders.send(Order::Lazy(change)).map_err(|_| gone())
     }
 
-    /// Writes what waits and ends the thread.
+    /// Flushes the queued writes and stops the thread.
     pub(crate) async fn close(&self) {
         let (told, closed) = oneshot::channel();
         if self.orders.send(Order::Close(told)).is_ok() {
-            // An error means that the thread is gone, which is what was asked for.
+            // An error means that the thread has already stopped.
             let _ = closed.await;
         }
     }
@@ -131,7 +131,7 @@ struct Writer {
     witness: Witness,
     writes: u64,
     lazy: Option<Change>,
-    // Set once a write failed for good. Everything after it fails too.
+    // The first permanent write error. All later writes fail with it.
     broken: Option<String>,
 }
 
@@ -149,7 +149,8 @@ impl Writer {
             let Some(batch) = self.gather(waiting) else { break };
             let result = self.write(batch.changes, batch.bytes);
             if result.is_ok() {
-                // Before anybody is told, so that a reader never misses both the cache and the file.
+                // Update the view before notifying the callers, so that a reader never misses both the cache
+                // and the file.
                 if let Some(next) = batch.done.iter().filter_map(|(done, _)| done.next_index()).max() {
                     self.shared.view().flushed(next);
                 }
@@ -159,7 +160,7 @@ impl Writer {
             }
             if let Some(told) = batch.close {
                 self.finish();
-                // Nobody waits any more if the asker is gone.
+                // The caller may have been cancelled.
                 let _ = told.send(());
                 return;
             }
@@ -167,7 +168,8 @@ impl Writer {
         self.finish();
     }
 
-    // What waits, up to a batch. `None` when nobody can ask any more.
+    // Waits for a write and collects the queued ones into a batch. Returns `None` once all senders are
+    // dropped.
     fn gather(&mut self, waiting: &Receiver<Order>) -> Option<Batch> {
         let mut batch = Batch::default();
         let first = if self.lazy.is_none() {
@@ -236,8 +238,9 @@ impl Writer {
         }
     }
 
-    // A failed sync never comes here: what it left on disk is unknown, while a write that found no room changed nothing
-    // that counts, and the file is recovered when it is opened again.
+    // Releases the disk reserve, reopens the file and retries the batch. This is safe after a disk-full
+    // error, which changes no committed data: redb recovers the file when it is opened. A failed sync is
+    // never retried, because it leaves the disk in an unknown state.
     fn write_from_reserve(
         &mut self,
         changes: &[Change],
@@ -246,7 +249,7 @@ impl Writer {
         self.shared.disk.ran_out();
         match self.shared.table.reopen() {
             Ok(writes) if writes == self.writes => self.shared.table.write(changes, self.writes + 1),
-            // The batch was written after all, and only what followed it failed.
+            // The batch was committed, and only a later step failed.
             Ok(writes) if writes == self.writes + 1 => Ok(()),
             Ok(writes) => {
                 tracing::error!(
@@ -288,14 +291,14 @@ fn tell(done: Done, result: &Result<(), String>) {
     match done {
         Done::Flushed(callback, _) => callback.io_completed(result),
         Done::Told(sender) => {
-            // The asker may have been cancelled; the write stands.
+            // The caller may have been cancelled. The write is unaffected.
             let _ = sender.send(result);
         }
         Done::Nobody => {}
     }
 }
 
-/// Everything before this index is on disk once `entries` are.
+/// Returns the index after the last of `entries`, or zero if there are none.
 pub(crate) fn next_index(entries: &[Entry]) -> u64 {
     entries.last().map_or(0, |e| e.log_id.index + 1)
 }
