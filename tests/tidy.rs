@@ -1,5 +1,6 @@
-//! The rules of the house that a machine can check: sizes, headers, dependencies, the top level.
-//! Each failure names the file, the line and the rule. Rules that rustc or clippy can check are lints instead.
+//! Repository conventions that can be checked automatically: file sizes, module headers, dependencies and the
+//! top-level layout. Each failure names the file, the line and the rule. Rules that rustc or clippy can check
+//! are lints instead.
 
 #[path = "tidy/conformance.rs"]
 mod conformance;
@@ -13,7 +14,7 @@ use std::process::Command;
 
 const MAX_LINES: usize = 800;
 
-/// Everything the top level holds beside dotfiles and the build folder.
+/// The allowed top-level entries, apart from dotfiles and `target`.
 const TOP_LEVEL: [&str; 10] = [
     "Cargo.lock",
     "Cargo.toml",
@@ -27,7 +28,7 @@ const TOP_LEVEL: [&str; 10] = [
     "tests",
 ];
 
-/// Crate folder, and the workspace crates it may depend on outside its tests.
+/// Each crate's directory, and the workspace crates that it may depend on outside its tests.
 const DEPENDENCIES: [(&str, &[&str]); 6] = [
     ("proto", &[]),
     ("proto/daemon", &["shoal-proto"]),
@@ -37,12 +38,13 @@ const DEPENDENCIES: [(&str, &[&str]); 6] = [
     ("ctl", &["shoal-proto"]),
 ];
 
-/// What `shoal-core` must never pull in: it decides, and needs neither wire, nor network, nor time.
+/// Crates that `shoal-core` must not depend on. It is pure logic, with no wire format, I/O or clock.
 const NOT_IN_CORE: [&str; 9] = [
     "tonic", "prost", "rustls", "tokio", "hyper", "bollard", "openraft", "jiff", "redb",
 ];
 
-/// A name, and the places that may say it. A place is a path's beginning.
+/// Restricted names, each with the paths of the files that may use it. A path is a prefix, or a suffix if it
+/// starts with `*`.
 const DOORS: [(&str, &[&str]); 8] = [
     ("bollard::", &["agent/src/engine/docker"]),
     ("hickory_proto::", &["agent/src/network/dns/message"]),
@@ -56,7 +58,7 @@ const DOORS: [(&str, &[&str]); 8] = [
             "proto/src",
             "manager/src/api",
             "manager/src/raft/network",
-            // The daemons' own sockets on their host: `init`, `join`, `leave`.
+            // The daemons' local sockets, which serve `init`, `join` and `leave`.
             "proto/daemon/src/local",
             "agent/src/session",
             "ctl/src/client",
@@ -79,13 +81,14 @@ struct Source {
 }
 
 impl Source {
-    /// True for what only tests see.
+    /// Returns whether the file contains only test code.
     fn is_test(&self) -> bool {
         let name = self.path.rsplit('/').next().unwrap_or_default();
         name.ends_with("_test.rs") || self.path.contains("/tests/") || self.path.starts_with("tests/")
     }
 
-    /// The lines before an inline test module, without comments. Strings stay.
+    /// Returns the numbered lines before any inline test module, with comments removed. String literals are
+    /// kept.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let test_module = |line: &&str| !line.starts_with("#[cfg(test)]");
         let lines = self.text.lines().take_while(test_module).enumerate();
@@ -93,7 +96,7 @@ impl Source {
     }
 }
 
-/// All files below the workspace's folders with one of the endings, by path.
+/// Returns all workspace files that end in one of `endings`, sorted by path.
 fn sources(endings: &[&str]) -> Vec<Source> {
     let root = root();
     let mut found = Vec::new();
@@ -234,7 +237,7 @@ fn libraries_are_named_only_at_their_doors() {
     none("a library is named only where its door is", &broken);
 }
 
-/// True when `line` says `name`, not as the end of a longer name.
+/// Returns whether `line` contains `name`, other than as the suffix of a longer identifier.
 fn says_name(line: &str, name: &str) -> bool {
     line.match_indices(name).any(|(at, _)| {
         let before = line[..at].chars().next_back();
@@ -321,7 +324,7 @@ fn every_call_says_who_may_make_it() {
     );
 }
 
-/// Folders with a README of their own, which is their crate's documentation.
+/// Directories with a README that serves as their crate's documentation.
 const FOLDERS: [&str; 7] = [
     "proto",
     "proto/daemon",

@@ -154,7 +154,8 @@ fn wait_healthy(cluster: &Cluster) -> Result<()> {
     cluster.wait_ready(4)
 }
 
-/// A stopping leader hands over, and with the third manager stopped only `wanted` can take over.
+/// Makes host `wanted` the leader. A leader transfers leadership when it stops, and with the third manager
+/// down only `wanted` can take over.
 fn make_leader(cluster: &Cluster, wanted: usize) -> Result<()> {
     for _ in 0..10 {
         let leader = cluster.leader()?;
@@ -191,7 +192,7 @@ fn upgrade(cluster: &Cluster) -> Result<()> {
         "shoal cluster upgrade --finish",
     )?;
     first.sh("shoal node ls | grep 'h3 .* 0.1.0' && shoal version | grep 'h2 .*0.2.0'")?;
-    // The old follower has to apply what a new leader writes for every kind of task change.
+    // The old follower must apply the entries that a new leader writes for every kind of task change.
     first.sh(
         "shoal service create --name mixed --no-resolve-image --update-monitor 0s --replicas 4 shoal/idle:1 &&
          shoal service update --env-add A=1 --update-parallelism 0 mixed && shoal service rm mixed",
@@ -245,7 +246,8 @@ fn old_programs_work_at_the_new_level(cluster: &Cluster) -> Result<()> {
         old.sh("shoal exec newer_anywhere.1 sh -c 'echo $FROM $(cat /proc/sys/kernel/domainname)'")?;
     assert_eq!(settings, "old shop.example");
 
-    // The old agent is the destination and then the source of a move, and runs what the old CLI asks for.
+    // The old agent is first the destination and then the source of a volume move. It then runs a task
+    // created by the old CLI.
     new.sh("shoal volume move --remove-source --to h4 shop_data && shoal volume move --remove-source --to h1 shop_data")?;
     old.sh(
         "set -e; shoal cluster update --log-driver json-file --task-history-limit 4; shoal service scale shop_web=8

@@ -59,7 +59,7 @@ fn cluster_with_vm() -> Result<Fixture> {
     Ok(fixture)
 }
 
-/// A shell expression for the id of a service's container on the host that evaluates it.
+/// Returns a shell expression that evaluates to the id of a service's container on the local host.
 fn container(service: &str) -> String {
     format!("$(docker ps --quiet --filter label=com.docker.swarm.service.name={service})")
 }
@@ -146,7 +146,7 @@ fn a_cgroup_parent_that_is_no_slice_is_named(Fixture { cluster, .. }: &Fixture) 
 fn kernel_and_userspace_wireguard_interoperate(fixture: &Fixture) -> Result<()> {
     let Fixture { vm, cluster } = fixture;
     vm.sh("ip -details link show shlwg | grep -w wireguard")?;
-    // h1 uses userspace WireGuard where this machine's kernel lacks the module.
+    // h1 uses userspace WireGuard if this machine's kernel lacks the module.
     cluster
         .bed
         .host(1)

@@ -1,6 +1,8 @@
-//! No request fails: rolling updates and the drain of the node that requests enter through, with clients in a container,
-//! on a node and outside, which never try again. And that requests do fail without what keeps them from failing: the
-//! drain, and the word of every node that it knows.
+//! Checks that no request fails during rolling updates or while the entry node is drained. The clients run in
+//! a container, on a node and outside the cluster, and never retry.
+//!
+//! Control cases check that requests do fail without either safeguard: connection draining, and waiting for
+//! every node to acknowledge the removal of an endpoint.
 
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -9,31 +11,33 @@ use shoal_tests::bed::{Bed, Host, Options, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
-/// A task gets requests once it listens. The slow one is asked with patience.
+/// Health check that keeps a task out of load balancing until it listens. The long timeout is for the slow
+/// service.
 const HEALTH: &str = "--health-cmd 'traffic ask --tcp 127.0.0.1:9000 --wait 5000' --health-timeout 6s \
                       --health-interval 3s --health-start-period 20s";
-/// One task after the other, without waits between.
+/// Flags that update one task at a time, with no delay or monitor period.
 const STEADY: &str = "--update-parallelism 1 --update-delay 0s --update-monitor 0s --no-resolve-image";
-/// A host that is no node.
+/// Number of the host that is not a cluster node.
 const OUTSIDE: usize = 4;
-/// Those that a test makes at least; a machine with time makes a thousand a second.
+/// Minimum number of requests for a valid run. An otherwise idle machine sends about 1,000 per second.
 const ASKED_MIN: u64 = 20_000;
 
-/// A service, and what clients ask of it.
+/// A service under test and the load that clients put on it.
 struct Asked {
     name: &'static str,
     port: u16,
-    /// Questions in a second, from each of the three places.
+    /// Requests per second from each of the three client locations.
     rate: u32,
-    /// How long an answer may take on a machine that all hosts and clients share, milliseconds.
+    /// Response timeout. It allows for all hosts and clients sharing one machine.
     wait_ms: u32,
-    /// In how many rounds it is updated at most.
+    /// Maximum number of rounds in which the service is updated.
     updates: usize,
-    /// Flags and command.
+    /// Flags, image and command for `service create`.
     create: &'static str,
 }
 
-/// A thousand requests a second. `deploy/test --full` sets `SHOAL_UPDATE_ROUNDS` to 4, which makes ten updates in all.
+/// The services receive about 1,000 requests per second in total. `deploy/test --full` sets
+/// `SHOAL_UPDATE_ROUNDS` to 4, which gives ten updates.
 const SERVICES: [Asked; 4] = [
     Asked {
         name: "quick",
@@ -51,7 +55,7 @@ const SERVICES: [Asked; 4] = [
         updates: 2,
         create: "--replicas 2 --drain 5s --stop-signal KILL shoal/traffic:1 traffic serve --tcp 9000 --delay 3000",
     },
-    // The first process of a container that has no handler is not ended by a signal; it is killed.
+    // PID 1 ignores SIGTERM unless it installs a handler, so this task is killed after the grace period.
     Asked {
         name: "stubborn",
         port: 9_002,
@@ -75,7 +79,7 @@ fn no_request_fails_while_services_are_updated_and_the_entry_node_is_drained() -
     let bed = Bed::with(4, &Options::under_load())?;
     image::load(bed.hosts())?;
     let cluster = Cluster::form_with(bed, 1, 3)?;
-    // All nodes share the cores of one machine: one that is only slow is waited for.
+    // All nodes share one machine's cores, so allow for a node that is merely slow.
     cluster.ok("cluster update --ack-timeout 20s")?;
     cluster.ok("network create front")?;
     cluster.ok(
@@ -118,7 +122,7 @@ fn no_request_fails_while_services_are_updated_and_the_entry_node_is_drained() -
 #[test]
 fn a_node_that_hangs_is_waited_for_until_the_time_out_and_named() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
-    // A node that does not move for a while, be it for a slow update, is not taken for lost.
+    // The long heartbeat period keeps the frozen node from being marked down, even during a slow update.
     cluster.ok("cluster update --dispatcher-heartbeat 30s --ack-timeout 20s")?;
     cluster.ok(&format!(
         "service create --name quick -p 9000:9000 --constraint node.hostname!=h3 --replicas 2 --drain 500ms \
@@ -133,7 +137,8 @@ fn a_node_that_hangs_is_waited_for_until_the_time_out_and_named() -> Result<()> 
     std::thread::scope(|scope| {
         let updating = scope.spawn(|| update(&cluster, quick(), 0));
         replaced(&cluster)?;
-        // It hangs for longer than the drain and the stop take, and less than the time-out.
+        // Keep the agent frozen for longer than the drain and the stop take, but for less than the ack
+        // timeout.
         h3.sh("sleep 4; systemctl kill --kill-whom=main --signal=CONT shoal-agent")?;
         updating.join().expect("an update does not panic")
     })?;
@@ -145,7 +150,7 @@ fn a_node_that_hangs_is_waited_for_until_the_time_out_and_named() -> Result<()> 
     cluster.ok("cluster update --ack-timeout 5s")?;
     h3.kill("shoal-agent", "STOP")?;
     let begun = Instant::now();
-    // It ends while the node hangs.
+    // The update completes while the agent is still frozen.
     update(&cluster, quick(), 1)?;
     eprintln!("updated beside a node that hangs within {:?}", begun.elapsed());
     assert_eq!(not_waited_for(&cluster)?, ["h3", "h3"], "once for each task");
@@ -194,14 +199,14 @@ fn requests_fail_without_the_drain(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Creates a service whose responses take 3 s, and updates it under load.
+/// Creates a service that takes 3 s to respond, and updates it under load.
 fn update_slow_service(cluster: &Cluster, name: &str, drain: &str) -> Result<Counted> {
     cluster.ok(&format!(
         "service create --name {name} --network front --replicas 2 --drain {drain} --stop-signal KILL {STEADY} \
          {HEALTH} shoal/traffic:1 traffic serve --tcp 9000 --delay 3000"
     ))?;
-    // A response takes longer than a busy Engine takes to kill. The rate spreads the requests over that time, so some have
-    // just begun whenever a task leaves traffic.
+    // A response takes longer than a busy Engine needs to kill a container. The rate spreads the requests
+    // over that time, so some have just started whenever a task is removed from load balancing.
     let load = "--clients 40 --rate 10 --wait 12000 --keep 1";
     let address = format!("{name}:9000");
     let clients = Clients::start(cluster.bed.host(1), Within::Container, &address, load, name)?;
@@ -209,7 +214,7 @@ fn update_slow_service(cluster: &Cluster, name: &str, drain: &str) -> Result<Cou
     clients.end(cluster)
 }
 
-/// Updates services at the same time, to the one or the other image.
+/// Updates the services concurrently: to image version 2 if `round` is 0, and to version 1 if it is 1.
 fn update<'a>(cluster: &Cluster, names: impl Iterator<Item = &'a str>, round: usize) -> Result<()> {
     let version = 2 - round;
     std::thread::scope(|scope| {
@@ -224,7 +229,7 @@ fn update<'a>(cluster: &Cluster, names: impl Iterator<Item = &'a str>, round: us
     })
 }
 
-/// Waits until a container of a new task of `quick` runs beside the old ones.
+/// Waits until `quick` has a replacement task.
 fn replaced(cluster: &Cluster) -> Result<()> {
     wait_for("a replacement", SOON, || {
         let tasks = cluster.list("service ps quick").map_err(|e| e.to_string())?;
@@ -238,7 +243,7 @@ fn replaced(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// The nodes that were not waited for, one for each task of `quick` that one of them was not.
+/// Returns the nodes that did not acknowledge in time, once per affected task of `quick`.
 fn not_waited_for(cluster: &Cluster) -> Result<Vec<String>> {
     let tasks = cluster.list("service ps quick")?;
     let names = tasks
@@ -249,7 +254,8 @@ fn not_waited_for(cluster: &Cluster) -> Result<Vec<String>> {
         .collect())
 }
 
-/// In a container through the virtual IP, on a node and outside through ports.
+/// Starts clients in a container (through the virtual IP), and on a node and outside the cluster (through the
+/// published port).
 fn everywhere(cluster: &Cluster, asked: &Asked) -> Result<Vec<Clients>> {
     let entry = cluster.bed.host(2).address();
     let ways = [
@@ -265,15 +271,15 @@ fn everywhere(cluster: &Cluster, asked: &Asked) -> Result<Vec<Clients>> {
     ways.into_iter().map(start).collect()
 }
 
-/// Where clients run.
+/// Where a load generator runs.
 #[derive(Debug, Clone, Copy)]
 enum Within {
     Host,
-    /// Of the service `inside`.
+    /// In a container of the service `inside`.
     Container,
 }
 
-/// Clients of one service, from one place.
+/// A `traffic load` process that sends requests to one service from one location.
 struct Clients {
     process: Child,
     host: usize,
@@ -281,7 +287,7 @@ struct Clients {
     file: String,
 }
 
-/// What clients have counted.
+/// Request counts and output of a finished load generator.
 struct Counted {
     asked: u64,
     failed: u64,
@@ -291,7 +297,8 @@ struct Counted {
 const INSIDE: &str = "docker exec $(docker ps --quiet --filter label=com.docker.swarm.service.name=inside)";
 
 impl Clients {
-    /// They ask once somebody answers there: a node may hear of a task a moment after its service has converged.
+    /// Waits for a first response from `address`, then starts the load. A node may learn of a task shortly
+    /// after its service has converged.
     fn start(host: &Host, within: Within, address: &str, load: &str, name: &str) -> Result<Self> {
         let file = format!("/tmp/{name}-{}", host.number());
         let traffic = match within {
@@ -312,7 +319,7 @@ impl Clients {
         Ok(clients)
     }
 
-    /// Tells them to end.
+    /// Signals the clients to stop, without waiting for them.
     fn stop(&self, cluster: &Cluster) -> Result<()> {
         let host = cluster.bed.host(self.host);
         let command = format!("touch {}.enough", self.file);
@@ -345,7 +352,7 @@ impl Clients {
     }
 }
 
-/// Ends all of them at once: the slow ones take a while.
+/// Stops all clients before waiting for any, because those of the slow service take a while to finish.
 fn end(cluster: &Cluster, all: Vec<Clients>) -> Result<Vec<Counted>> {
     for clients in &all {
         clients.stop(cluster)?;
@@ -358,7 +365,8 @@ fn sum(counted: &[Counted]) -> (u64, u64) {
     (asked, counted.iter().map(|counted| counted.failed).sum())
 }
 
-/// What is to be known of a failure: nodes that were not waited for, and warnings of the agents.
+/// Collects diagnostics for a failure: the task list, which names nodes that did not acknowledge, and the
+/// agents' warnings.
 fn looked_up(cluster: &Cluster) -> String {
     let tasks = cluster.shoal("service ps --no-trunc $(shoal service ls --quiet)");
     let mut told = tasks.map_or_else(|error| error.to_string(), |out| out.text());

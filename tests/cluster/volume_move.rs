@@ -1,4 +1,4 @@
-//! `shoal volume move` between real Engines.
+//! Tests `shoal volume move` between real Engines.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ fn cluster() -> Result<Cluster> {
     Cluster::new(3, 1)
 }
 
-/// Creates a service with a volume of the same name on h2, writes a file, and then allows it to run on any node.
+/// Creates a service on h2 with a volume of the same name, writes a file, and then removes the placement
+/// constraint.
 fn create(cluster: &Cluster, name: &str, options: &str) -> Result<()> {
     cluster.ok(&format!(
         "service create --name {name} --no-resolve-image --update-monitor 0s --constraint node.hostname==h2 \
@@ -44,7 +45,7 @@ fn create(cluster: &Cluster, name: &str, options: &str) -> Result<()> {
         .map(drop)
 }
 
-/// A task that ignores SIGTERM, which holds the move in its first step for the grace period.
+/// Arguments for a task that ignores SIGTERM, which keeps the move in its first step for the grace period.
 const SLOW_TO_STOP: &str = "--stop-grace-period 12s shoal/idle:1 sleep 100000";
 
 fn assert_serves_on(cluster: &Cluster, name: &str, host: usize) -> Result<()> {

@@ -1,5 +1,6 @@
-//! Good files with a few mistakes made at random: whatever comes of them, it is an answer. A few seconds in every run;
-//! `PROPTEST_CASES=100000` makes it a long one.
+//! Fuzzes the Compose loader with random mutations of the test cases. Every input must load or be rejected
+//! with an error, and must not cause a panic. A default run takes a few seconds; set `PROPTEST_CASES=100000`
+//! for a long one.
 
 use std::fs;
 use std::sync::LazyLock;
@@ -8,7 +9,7 @@ use proptest::prelude::*;
 use shoal_ctl::compose::{self, Input, Level, Options, Report};
 use shoal_ctl::render::diagnostic::{self, Style};
 
-/// The files of all cases, in lines.
+/// The `compose.yaml` of every test case, split into lines.
 static SEEDS: LazyLock<Vec<Vec<String>>> = LazyLock::new(|| {
     let texts = super::cases()
         .into_iter()
@@ -18,7 +19,7 @@ static SEEDS: LazyLock<Vec<Vec<String>>> = LazyLock::new(|| {
         .collect()
 });
 
-/// What a hurried hand puts into a line.
+/// Fragments to insert into a line.
 const PIECES: &[&str] = &[
     "\t",
     " ",
@@ -64,7 +65,7 @@ const PIECES: &[&str] = &[
     "include: compose.yaml",
 ];
 
-/// One mistake. Numbers are taken modulo what is there.
+/// A mutation of a file. Indexes are taken modulo the number of lines, columns or files.
 #[derive(Debug, Clone)]
 enum Mistake {
     Drop(usize),
@@ -73,7 +74,7 @@ enum Mistake {
     Indent(usize, usize),
     Insert(usize, usize, &'static str),
     Cut(usize, usize),
-    /// A line of another file.
+    /// Inserts a line from another file.
     Foreign(usize, usize, usize),
 }
 
@@ -138,7 +139,8 @@ fn load(texts: &[String], folder: &std::path::Path) -> Result<compose::Loaded, B
     })
 }
 
-/// Everything that `stack check`, `stack config` and `stack deploy` do with a file before they ask the cluster.
+/// Runs the client-side steps of `stack check`, `stack config` and `stack deploy`. Asserts that a rejected
+/// file has an error, and that the printed form of an accepted file gives the same specs.
 fn survive(texts: &[String], folder: &std::path::Path) {
     let outcome = load(texts, folder);
     let report = match &outcome {

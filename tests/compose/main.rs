@@ -1,6 +1,9 @@
-//! Compose files and what is made of them, one folder a case: `compose.yaml`, perhaps `override.yaml`, `.env`, `env`
-//! (the caller's environment) and whatever the files name. `wanted.txt` holds the findings, then the specs without what
-//! is empty or default. `SHOAL_WRITE_WANTED=1` writes it anew, to be read in the diff.
+//! Golden tests for loading Compose files and converting them to specs.
+//!
+//! Each directory in `cases/` holds `compose.yaml` and, optionally, `override.yaml`, `.env`, `env` (the
+//! caller's environment) and any files that they reference. `wanted.txt` holds the expected diagnostics,
+//! followed by the specs without empty or default fields. Set `SHOAL_WRITE_WANTED=1` to regenerate it, then
+//! review the diff.
 
 mod fuzz;
 
@@ -80,7 +83,7 @@ fn outcome(case: &Path) -> String {
     out
 }
 
-/// The specs as data, without what is empty or default.
+/// Converts the specs to JSON, omitting empty and default fields.
 fn shown(converted: &Converted) -> Value {
     let spec = &converted.spec;
     let service = |service: &shoal_proto::service::ServiceSpec| {
@@ -114,7 +117,7 @@ fn shown(converted: &Converted) -> Value {
     trimmed(all).unwrap_or_default()
 }
 
-/// The fields that are not as in `default`.
+/// Returns the fields of `value` that differ from `default`.
 fn differing(value: Value, default: &Value) -> Value {
     let (Value::Object(fields), Value::Object(defaults)) = (value, default) else {
         return Value::Null;
@@ -149,7 +152,7 @@ fn trimmed(value: Value) -> Option<Value> {
     }
 }
 
-/// Items keep their place in a list: an empty text is an item.
+/// Trims a list item. Scalars are kept even if empty, so that the other items keep their positions.
 fn trimmed_item(item: Value) -> Option<Value> {
     if item.is_array() || item.is_object() {
         trimmed(item)
@@ -250,7 +253,7 @@ fn every_honoured_key_stands_in_a_case_that_is_deployed() {
     for case in cases() {
         if let Ok(loaded) = compose::load(&options(&case)) {
             patterns(&loaded.tree, "", &mut used);
-            // What names other files is not in the merged tree any more.
+            // Keys that reference other files do not appear in the merged tree.
             let text = fs::read_to_string(case.join("compose.yaml")).unwrap();
             patterns(&as_written(text), "", &mut used);
         }
@@ -262,7 +265,7 @@ fn every_honoured_key_stands_in_a_case_that_is_deployed() {
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
-/// One file's tree, before it takes in others.
+/// Parses a single file without resolving `include` or `extends`.
 fn as_written(text: String) -> Node {
     let (mut sources, mut findings) = (Sources::default(), Findings::default());
     let file = sources.add("compose.yaml", text);

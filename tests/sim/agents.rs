@@ -1,5 +1,7 @@
-//! Hosts with an agent and an Engine in memory. The agent's decisions are the real ones; here they are only fed and
-//! carried out, each job after a while, and lost with the agent that began it.
+//! Simulated hosts, each with an agent and an in-memory Engine.
+//!
+//! The agent's reconciler is the production code. This module supplies its inputs and runs each resulting
+//! action as a job with a random duration. A job's result is lost if the agent stops first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,75 +28,74 @@ use crate::services::IMAGES;
 use crate::tally::Met;
 use crate::world::{Event, World};
 
-/// Time between two heartbeats.
+/// Heartbeat interval.
 const HEARTBEAT_MS: u64 = 2_000;
-/// Silence of the leader after which an agent looks for another.
+/// Time without a message from the leader after which an agent reconnects.
 const LEADER_SILENCE_MS: u64 = 5_000;
-/// How far the clocks of two hosts may be apart.
+/// Maximum clock skew between two hosts.
 const CLOCKS_APART_MS: u64 = 10 * 60_000;
-/// Time a hello may take.
+/// Timeout for opening a session, after which the agent retries.
 const HELLO_MS: u64 = 3_000;
 
-/// Something on one node.
+/// An event on one host.
 #[derive(Debug)]
 pub(crate) enum AgentEvent {
-    /// The agent looks around.
+    /// The agent runs a reconcile pass.
     Round,
     /// A heartbeat is due.
     Beat,
-    /// The agent looks for a leader.
+    /// The agent tries to open a session with the leader.
     Connect,
-    /// A job is done; the number tells it from one that was cancelled.
+    /// A job finishes. The job number distinguishes it from a cancelled job of the same task.
     JobDone(u64, Action),
     /// A container's health check passes.
     Healthy(String),
     /// A container's health check fails.
     Unhealthy(String),
-    /// A container's process ends with this code.
+    /// A container exits with this code.
     Exit(String, i64),
 }
 
-/// A host, its Engine, and its agent.
+/// A host with its Engine and its agent.
 pub(crate) struct Agent {
     pub(crate) node: NodeId,
     pub(crate) hostname: String,
-    /// What it says of its host.
+    /// The node description that the agent reports.
     pub(crate) description: NodeDescription,
     pub(crate) engine: FakeCore,
     pub(crate) files: Files,
     pub(crate) boot: u64,
-    /// Whether the host has power.
     pub(crate) powered: bool,
-    /// Whether the agent runs.
+    /// Whether the agent process is running.
     pub(crate) up: bool,
-    /// Whether the network reaches the managers.
+    /// Whether the host can reach the managers.
     pub(crate) linked: bool,
-    /// Counts the agent's starts.
+    /// Incremented when the agent stops, to invalidate the events scheduled for that process.
     pub(crate) life: u64,
-    /// Counts its connections: what was sent to an older one does not arrive.
+    /// Number of the current connection. Messages sent on an earlier connection are dropped.
     pub(crate) connection: u64,
-    /// The leadership it speaks to.
+    /// Term of the leader that the agent is connected to.
     pub(crate) term: Option<u64>,
     pub(crate) session: Option<SessionId>,
     pub(crate) up_free_at: u64,
     pub(crate) down_free_at: u64,
-    /// Until when its Engine is slow.
+    /// Time until which the Engine is slow.
     pub(crate) slow_until: u64,
-    /// How far its clock is ahead of the slowest.
+    /// Offset of the host's clock from simulated time.
     ahead_ms: u64,
-    /// When it last meant to look around again, by that clock.
+    /// The most recently scheduled reconcile time, by the host's clock.
     look_at: Option<Timestamp>,
     heard_at: u64,
     facts: NodeFacts,
     pub(crate) local: Local,
     reporter: Reporter,
-    /// What survives the agent.
+    /// Serialised state that survives an agent restart.
     kept: Vec<u8>,
     jobs: BTreeMap<TaskId, u64>,
     job_count: u64,
-    /// Jobs under way when the agent was lost, by their numbers.
+    /// Numbers of the jobs that were in progress when the agent stopped.
     left: BTreeSet<u64>,
-    /// It has looked at none of its containers yet.
+    /// Whether the agent has not listed its containers since it started.
     begins_anew: bool,
 }
 
@@ -142,13 +143,13 @@ impl Agent {
         }
     }
 
-    /// Its end of the connection is gone.
+    /// Closes the agent's end of the connection.
     pub(crate) fn drop_session(&mut self) {
         (self.session, self.term) = (None, None);
         self.connection += 1;
     }
 
-    /// The agent's memory is written as the real one writes it.
+    /// Persists the assignments and task records, as the real agent does.
     pub(crate) fn keep(&mut self) {
         let records: Vec<&Record> = self.local.records.values().collect();
         let kept = (&self.local.assignments, records);
@@ -167,7 +168,7 @@ impl Agent {
         self.local.records = records.into_iter().map(|record| (record.task, record)).collect();
     }
 
-    /// Containers that run, by task.
+    /// Returns the running containers, by task.
     pub(crate) fn running(&self) -> BTreeMap<TaskId, Vec<String>> {
         let mut running = BTreeMap::<TaskId, Vec<String>>::new();
         for seen in self.engine.all().filter(|seen| runs(seen)) {
@@ -176,15 +177,16 @@ impl Agent {
         running
     }
 
-    /// Whose a container is, where it runs.
+    /// Returns the task of `container`, if the container is running.
     pub(crate) fn task_that_runs(&self, container: &str) -> Option<TaskId> {
         let seen = self.engine.container(container).filter(|seen| runs(seen));
         seen.map(|seen| seen.task)
     }
 
-    /// Looks at those containers that are not as they were, while the Engine answers. Whether there are any.
+    /// Refreshes the cached state of the containers that changed. Returns `false` if none did, or if the
+    /// Engine is unresponsive.
     fn look(&mut self) -> bool {
-        // Nobody reads these here.
+        // The simulation does not use the fake Engine's call log or events.
         self.engine.calls.clear();
         drop(self.engine.take_events());
         if !self.engine.answers() {
@@ -212,7 +214,7 @@ impl Agent {
         }
     }
 
-    /// Its own time.
+    /// Converts simulated time to the host's clock.
     fn clock(&self, now: u64) -> Timestamp {
         Timestamp::from_ms(now + self.ahead_ms)
     }
@@ -226,7 +228,7 @@ impl Agent {
     }
 }
 
-/// What an agent says of its host.
+/// Returns the initial node description of a host.
 fn described(hostname: &str) -> NodeDescription {
     NodeDescription {
         level: shoal_proto::level::CURRENT,
@@ -248,7 +250,7 @@ fn runs(seen: &Observed) -> bool {
 }
 
 impl World {
-    /// The agent begins to run.
+    /// Starts the agent, unless it is already running or its host is powered off.
     pub(crate) fn agent_start(&mut self, agent: usize) {
         let one = &mut self.agents[agent];
         if one.up || !one.powered {
@@ -262,9 +264,9 @@ impl World {
         self.agent_wakes(agent);
     }
 
-    /// Sets a running agent's first events.
+    /// Schedules the first reconcile pass, heartbeat and connection attempt of a started agent.
     pub(crate) fn agent_wakes(&mut self, agent: usize) {
-        // While it runs its time moves on evenly, whatever becomes of the host's clock.
+        // The offset changes only at startup, because a running agent's clock is monotonic.
         self.agents[agent].ahead_ms = self.between(0, CLOCKS_APART_MS);
         self.agents[agent].look_at = None;
         let life = self.agents[agent].life;
@@ -274,7 +276,7 @@ impl World {
         self.connect_later(agent);
     }
 
-    /// The agent is killed; containers stay. A job under way may still have its effect.
+    /// Kills the agent. Its containers keep running, and a job in progress may still take effect.
     pub fn agent_stop(&mut self, agent: usize) {
         if !self.agents[agent].up {
             return;
@@ -291,7 +293,7 @@ impl World {
         one.drop_session();
     }
 
-    /// Something happens on a node.
+    /// Handles an event on a host. Container events apply even while the agent is down.
     pub(crate) fn agent_event(&mut self, agent: usize, life: u64, event: AgentEvent) {
         match event {
             AgentEvent::Healthy(container) => {
@@ -335,7 +337,7 @@ impl World {
         }
     }
 
-    /// Looks, decides, and begins what follows.
+    /// Runs one reconcile pass: polls the Engine, starts the resulting jobs and sends status reports.
     pub(crate) fn agent_round(&mut self, agent: usize) {
         let now = self.now;
         let one = &mut self.agents[agent];
@@ -381,7 +383,7 @@ impl World {
         }
     }
 
-    /// Lets the agent look around at a time of its own, once.
+    /// Schedules a reconcile pass for `at` by the host's clock, unless it is already scheduled.
     fn look_again(&mut self, agent: usize, at: Timestamp) {
         let one = &mut self.agents[agent];
         if one.look_at.replace(at) == Some(at) {
@@ -446,7 +448,7 @@ impl World {
         self.agent_round(agent);
     }
 
-    /// The agent that began a job is gone: the Engine may have done it all the same.
+    /// Handles a job that outlived its agent. The Engine may have completed it anyway.
     fn orphaned_job(&mut self, agent: usize, number: u64, action: &Action) {
         let left = self.agents[agent].left.remove(&number);
         if left && self.agents[agent].powered && !self.agents[agent].up && self.chance(50) {
@@ -464,7 +466,7 @@ impl World {
         self.spoil(agent, action);
         let one = &mut self.agents[agent];
         let assigned = one.local.assignments.tasks.get(&action.task());
-        // What goes may outlive the networks it was made with.
+        // Only `Prepare` needs a container plan. A task that is being removed may outlive its networks.
         let assigned = assigned.filter(|_| matches!(action, Action::Prepare(_)));
         let made_of = assigned.map(|assigned| plan(assigned, &one.local.assignments.carried, &one.facts));
         let made_of = made_of.map(|made| made.expect("the simulation's templates have no mistakes"));
@@ -512,7 +514,7 @@ impl World {
             boot: format!("boot-{}", one.boot),
             connection: one.connection,
             obeyed: one.obeyed(),
-            // Of a node that was removed nobody reads any.
+            // The leader would not read the reports of a removed node.
             reports: if is_member {
                 one.reporter.open()
             } else {
@@ -522,7 +524,7 @@ impl World {
         self.send_up(agent, Up::Hello(Box::new(greeting)));
     }
 
-    /// Something reaches an agent.
+    /// Handles a message from the leader.
     pub(crate) fn agent_hears(&mut self, agent: usize, connection: u64, down: Down) {
         let now = self.now;
         let one = &mut self.agents[agent];
@@ -548,7 +550,7 @@ impl World {
                     }
                 }
                 if !is_for_tasks {
-                    // It says who gets connections, and of its tasks an agent would decide what it has decided.
+                    // The update changes no task, so a reconcile pass would repeat its previous decisions.
                     return;
                 }
             }

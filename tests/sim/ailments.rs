@@ -1,5 +1,5 @@
-//! What does not work for a while although nothing is gone: checks and hooks that fail everywhere, images that are not
-//! published yet, Engines that take their time and answers of theirs that are lost.
+//! Transient failures: health checks and hooks that fail on every host, images that are not published yet,
+//! slow Engines and lost Engine responses. Also simulates the behaviour of a started container.
 
 use shoal_agent::engine::fake::Op;
 use shoal_agent::engine::{EngineError, Resolved};
@@ -10,29 +10,29 @@ use crate::services::{BAD_IMAGE, JOB_IMAGE};
 use crate::tally::Met;
 use crate::world::{Event, World};
 
-/// Least and longest time that something does not work.
+/// Minimum and maximum duration of a transient failure.
 const ILL_MS: (u64, u64) = (5_000, 90_000);
-/// How many times longer a slow Engine takes for everything.
+/// Factor by which a slow Engine multiplies the duration of every job.
 pub(crate) const SLOW_FACTOR: u64 = 20;
-/// How often the answer to the making of a container is lost.
+/// Probability that the response to a container creation is lost.
 const LOST_ANSWERS_PERCENT: u64 = 1;
 
-/// Something that all hosts need, and that fails for a while.
+/// A dependency that fails temporarily on all hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Ailment {
-    /// What health checks ask.
+    /// All health checks fail.
     Checks,
-    /// What hooks call.
+    /// All post-start hooks fail.
     Hooks,
 }
 
-/// An image that its registry gets later than its service.
+/// Returns the name of an image that is published only after a service starts using it.
 fn late_image(number: u64) -> String {
     format!("late:{number}")
 }
 
 impl World {
-    /// Something fails everywhere for a while, and a service that needs it is deployed meanwhile.
+    /// Starts a transient failure, and redeploys a service that it affects.
     pub(crate) fn fall_ill(&mut self, of: Ailment) {
         let over = self.now + self.between(ILL_MS.0, ILL_MS.1);
         self.ails.insert(of, over);
@@ -46,14 +46,14 @@ impl World {
         self.ails.get(&what).is_some_and(|over| *over > self.now)
     }
 
-    /// Everything works again.
+    /// Ends all transient failures.
     pub(crate) fn recover(&mut self) {
         self.ails.clear();
         self.publish();
         self.agents.iter_mut().for_each(|agent| agent.slow_until = 0);
     }
 
-    /// A service is updated to an image that nobody can pull yet.
+    /// Updates a random service to an image that is not published yet.
     pub(crate) fn deploy_too_early(&mut self) {
         self.late_images += 1;
         let image = late_image(self.late_images);
@@ -64,7 +64,7 @@ impl World {
         self.after(later, Event::Published);
     }
 
-    /// All images that are in use can be pulled by every host.
+    /// Makes all late images available to every host.
     pub(crate) fn publish(&mut self) {
         for image in (1..=self.late_images).map(late_image) {
             for agent in &mut self.agents {
@@ -77,13 +77,14 @@ impl World {
         }
     }
 
-    /// An Engine takes many times as long as usual, for a while.
+    /// Slows a host's Engine down for a random time.
     pub(crate) fn slow_down(&mut self, agent: usize) {
         self.tally.count(Met::EngineSlow);
         self.agents[agent].slow_until = self.now + self.between(ILL_MS.0, ILL_MS.1);
     }
 
-    /// Lets an Engine that answers fail at what it is about to do, where that is to fail.
+    /// Injects a hook failure or a lost response into the Engine before it performs `action`. Skips an
+    /// unresponsive Engine.
     pub(crate) fn spoil(&mut self, agent: usize, action: &Action) {
         let hooks_fail = self.fails(Ailment::Hooks);
         let loses_answer = matches!(action, Action::Prepare(_)) && self.mishap(LOST_ANSWERS_PERCENT);
@@ -100,14 +101,14 @@ impl World {
         }
     }
 
-    /// Counts what a registry did not have.
+    /// Counts a pull that failed because the image was missing.
     pub(crate) fn count_pull(&mut self, action: &Action, result: &Outcome) {
         if let (Action::Prepare(_), Outcome::Failed(EngineError::Missing(_))) = (action, result) {
             self.tally.count(Met::PullFailed);
         }
     }
 
-    /// What a container does by itself once it runs: it does its work and ends, breaks, or is found healthy or not.
+    /// Schedules the next events of a started container: job completion, a crash or a health check result.
     pub(crate) fn container_runs(&mut self, agent: usize, container: &str) {
         let one = &self.agents[agent];
         let Some(made_of) = one.engine.plan_of(container) else {
@@ -131,7 +132,7 @@ impl World {
         self.after(delay, Event::Agent(agent, life, next));
     }
 
-    /// The check of a container that was healthy fails once and holds again.
+    /// Fails the health check of a running container, and lets it pass again shortly afterwards.
     pub(crate) fn flip_check(&mut self, agent: usize) {
         let running = self.agents[agent].running().into_values().flatten();
         let mut running: Vec<String> = running.collect();

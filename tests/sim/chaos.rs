@@ -1,5 +1,5 @@
-//! The story of one seed: a cluster is founded, everything breaks for a while, everything is mended, and then it must
-//! come to rest as it was asked to. Seeds with a stack then lose hosts for good.
+//! The scenario that each seed runs: bootstrap a cluster, inject faults, heal them, and check that the
+//! cluster converges to the desired state. Seeds with a stack then lose hosts permanently.
 
 use std::collections::BTreeMap;
 
@@ -20,19 +20,19 @@ use crate::tally::Tally;
 use crate::trace::Story;
 use crate::world::{Event, Faults, World};
 
-/// How often it is looked whether the cluster has come to rest.
+/// Interval between convergence checks.
 const LOOK_MS: u64 = 5_000;
 
-/// A seed that was run to its end.
+/// The result of a seed that passed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ran {
-    /// Equal for equal stories.
+    /// Hash of the trace. Identical runs have the same hash.
     pub hash: u64,
-    /// How often each thing was met.
+    /// Hit counts of the coverage points.
     pub met: Tally,
 }
 
-/// Runs one seed to its end.
+/// Runs one seed to completion. Panics if a check fails.
 pub(crate) fn run(seed: u64, story: Story) -> Ran {
     let mut world = World::new(seed, MANAGERS, story);
     world.found(NODES);
@@ -49,7 +49,7 @@ pub(crate) fn run(seed: u64, story: Story) -> Ran {
     world.deal_faults();
     world.run_for(FAULTS_MS);
     world.heal();
-    // A rollout that was under way may pause after the first time.
+    // Repeat, because a rollout that is still in progress may pause after the first cleanup.
     for _ in 0..2 {
         world.run_for(20_000);
         world.tidy_up();
@@ -65,13 +65,13 @@ pub(crate) fn run(seed: u64, story: Story) -> Ran {
 }
 
 impl World {
-    /// How many tasks were ever made.
+    /// Returns the number of tasks created so far.
     #[must_use]
     pub fn tasks_made(&self) -> usize {
         self.oracle.made.len()
     }
 
-    /// A cluster of three managers and so many hosts, in which nothing breaks unless it is told to.
+    /// Creates a cluster with three managers and `hosts` hosts, with random faults disabled.
     #[must_use]
     pub fn calm(seed: u64, hosts: usize) -> Self {
         let mut world = Self::new(seed, MANAGERS, Story::Kept);
@@ -81,7 +81,7 @@ impl World {
         world
     }
 
-    /// A cluster with so many hosts: the managers have a leader, and all agents are on their way.
+    /// Bootstraps a cluster with `hosts` hosts, elects a leader and starts the agents.
     fn found(&mut self, hosts: usize) {
         let now = self.clock();
         let mut cluster = Cluster {
@@ -113,7 +113,7 @@ impl World {
         (0..hosts).for_each(|agent| self.agent_wakes(agent));
     }
 
-    /// A host with an agent, and the node that it is to be, in the zone whose turn it is.
+    /// Adds a host with an agent, and returns its node object. Zones are assigned round-robin.
     pub(crate) fn new_host(&mut self, cluster: ClusterId) -> Node {
         let (at, now) = (self.agents.len(), self.clock());
         let id = self.ids.node(now);
@@ -134,7 +134,7 @@ impl World {
         }
     }
 
-    /// Lets time pass until all is as it was asked for and nothing is written any more.
+    /// Runs until the cluster has converged and the log is idle, then checks the steady-state invariants.
     fn come_to_rest(&mut self) {
         let latest = self.now + SETTLE_MS;
         let rests = |world: &Self| world.written_at + REST_MS <= world.now;

@@ -1,5 +1,5 @@
-//! What services stand on: secrets whose bytes are uploaded first, and networks. Operators make them, services use
-//! them, and operators try to take them away while they may be in use.
+//! Simulated operator requests for secrets and networks. Operators create them, attach them to services, and
+//! try to delete them while they may be in use.
 
 use shoal_core::allocator::subnet;
 use shoal_core::state::blob::Chunk;
@@ -14,11 +14,11 @@ use shoal_proto::service::{NetworkTarget, NetworkUse, TaskTemplate};
 
 use crate::world::World;
 
-/// Secrets and networks at once, each.
+/// Maximum number of secrets, and of networks other than ingress.
 const KINDS_MAX: usize = 3;
 
 impl World {
-    /// Makes or takes away a secret or a network.
+    /// Creates or deletes a random secret or network.
     pub(crate) fn change_content(&mut self) {
         match self.between(0, 3) {
             0 => self.create_secret(),
@@ -27,7 +27,8 @@ impl World {
         }
     }
 
-    /// Uploads the bytes, and names them in the next proposal: the log keeps their order.
+    /// Uploads a secret's content, then creates the secret in a second proposal. The log keeps the two in
+    /// order.
     pub(crate) fn create_secret(&mut self) {
         if self.front().secrets().count() >= KINDS_MAX {
             return;
@@ -101,7 +102,7 @@ impl World {
         }
     }
 
-    /// Refused by the state while anything that lives names it.
+    /// Proposes deleting an object. The guard rejects the proposal if the object is still in use.
     pub(crate) fn remove_unused(&mut self, key: &ObjectKey) {
         let Some(object): Option<Object> = self.leader_state().and_then(|state| state.object(key)) else {
             return;
@@ -111,7 +112,7 @@ impl World {
         self.propose_call(&format!("rm {key}"), group);
     }
 
-    /// Lets a template use some of what is there, by name.
+    /// Randomly adds an existing secret and an existing network to `template`, by name.
     pub(crate) fn use_content(&mut self, template: &mut TaskTemplate) {
         let secrets: Vec<String> = self.front().secrets().map(|secret| secret.name.clone()).collect();
         let networks: Vec<String> = self
@@ -144,7 +145,7 @@ impl World {
     }
 }
 
-/// What a template says to be on a network.
+/// Returns an attachment to the network `name`.
 pub(crate) fn on_network(name: &str) -> NetworkUse {
     NetworkUse {
         network: NetworkTarget::Named(name.to_owned()),

@@ -1,4 +1,4 @@
-//! Sets as the leader makes them, in the words of the agent: what the wire does between real ones.
+//! Converts the leader's assignment sets to the agent's types. In production the wire encoding does this.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use shoal_core::dispatcher::difference::Difference;
 use shoal_proto::network::Network;
 use shoal_proto::view::ViewChange;
 
-/// The whole set.
+/// Converts a full assignment set.
 pub(crate) fn complete(set: &AssignmentSet) -> Update {
     Update {
         extent: Extent::Complete,
@@ -28,7 +28,7 @@ pub(crate) fn complete(set: &AssignmentSet) -> Update {
     }
 }
 
-/// What changed.
+/// Converts an incremental update.
 pub(crate) fn increment(difference: Difference) -> Update {
     Update {
         extent: Extent::Increment,

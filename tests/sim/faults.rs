@@ -1,4 +1,5 @@
-//! What breaks: managers, leaders, agents, hosts, links, Engines and containers. Each is mended after a while.
+//! Fault injection for managers, leaders, agents, hosts, links, Engines and containers. Temporary faults
+//! schedule their own recovery.
 
 use rand::seq::SliceRandom as _;
 use shoal_core::state::{Change, Proposal};
@@ -12,7 +13,8 @@ use crate::tally::Met;
 use crate::world::{Event, Faults, World};
 
 listed! {
-    /// What is broken on purpose. Messages are lost, late and repeated all the time.
+    /// A scheduled fault. Message loss, delay and duplication are injected continuously, and so are not
+    /// listed.
     Fault {
         LeaderLost = "a leader is lost",
         LeaderLostInTheAct = "a leader is lost with a proposal on its way",
@@ -39,22 +41,20 @@ listed! {
     }
 }
 
-/// Whether an Engine keeps its containers while it restarts.
+/// Whether an Engine keeps its containers running while it restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LiveRestore {
-    /// They run on.
     On,
-    /// They end.
     Off,
 }
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// How often a node comes back just as it is given up.
+/// Probability that a node reconnects just as the leader marks it down.
 const LAST_MOMENT_PERCENT: u64 = 30;
 
 impl World {
-    /// Spreads what is to break over the time in which things do: every kind of it, in any order.
+    /// Schedules faults of every kind in random order, spread evenly over the fault phase.
     pub(crate) fn deal_faults(&mut self) {
         let mut deck: Vec<&Fault> = Fault::ALL.iter().cycle().take(FAULTS).collect();
         deck.shuffle(&mut self.rng);
@@ -65,7 +65,7 @@ impl World {
         }
     }
 
-    /// Something breaks.
+    /// Injects one fault.
     pub(crate) fn fault(&mut self, fault: Fault) {
         self.tell(|| format!("fault: {}", fault.words()));
         let agent = self.any_member();
@@ -98,7 +98,7 @@ impl World {
         }
     }
 
-    /// Any host whose node is one of the cluster's.
+    /// Returns a random host that is a cluster member.
     fn any_member(&mut self) -> usize {
         let is_member = |at: &usize| self.front().node(self.agents[*at].node).is_some();
         let members: Vec<usize> = (0..self.agents.len()).filter(is_member).collect();
@@ -113,7 +113,7 @@ impl World {
         }
     }
 
-    /// Sets the clock of a manager, forward or back; who leads next may be that one.
+    /// Moves a random manager's clock forward or back, and forces an election that this manager may win.
     fn set_clock(&mut self) {
         let all: Vec<usize> = (0..self.managers.len()).collect();
         let (manager, hours) = (self.pick(&all).expect("managers"), self.between(0, 2));
@@ -129,7 +129,7 @@ impl World {
         self.after(back, Event::PowerOn(agent));
     }
 
-    /// A host loses its power for a while.
+    /// Powers a host off, and schedules it to power on again.
     pub fn power_off(&mut self, agent: usize) {
         if !self.agents[agent].powered {
             return;
@@ -139,7 +139,7 @@ impl World {
         self.after(back, Event::PowerOn(agent));
     }
 
-    /// A host loses its power.
+    /// Powers a host off without scheduling its return.
     pub(crate) fn cut_power(&mut self, agent: usize) {
         self.tally.count(Met::PowerLost);
         self.tell(|| format!("host {agent} loses its power"));
@@ -151,7 +151,7 @@ impl World {
         one.engine.reboot();
     }
 
-    /// A host has power and its agent runs.
+    /// Powers a host on and starts its agent.
     pub fn power_on(&mut self, agent: usize) {
         self.agents[agent].powered = true;
         self.agent_start(agent);
@@ -175,12 +175,12 @@ impl World {
         }
     }
 
-    /// The network reaches a host no more, and nobody notices by that alone.
+    /// Disconnects a host from the network without closing its connection.
     pub fn unplug(&mut self, agent: usize) {
         self.agents[agent].linked = false;
     }
 
-    /// The link works again.
+    /// Reconnects a host to the network.
     pub fn mend(&mut self, agent: usize) {
         if !self.agents[agent].linked {
             self.tell(|| format!("link of agent {agent} is mended"));
@@ -188,8 +188,8 @@ impl World {
         }
     }
 
-    /// A node that is about to be given up comes back just then: its arrival and what follows from its loss meet in
-    /// the log.
+    /// Randomly brings back the nodes that `proposals` mark as down, so that their new sessions race with
+    /// their eviction in the log.
     pub(crate) fn back_in_the_last_moment(&mut self, proposals: &[Proposal]) {
         let groups = proposals.iter().flat_map(|proposal| &proposal.groups);
         let lost = groups
@@ -220,7 +220,7 @@ impl World {
         self.after(back, Event::EngineSpeaks(agent));
     }
 
-    /// The Engine answers again, as it was.
+    /// Makes an unresponsive Engine respond again, with its state intact.
     pub(crate) fn engine_speaks(&mut self, agent: usize) {
         self.agents[agent].engine.set_silent(false);
         self.agent_round(agent);
@@ -255,14 +255,14 @@ impl World {
         self.agent_event(agent, life, AgentEvent::Exit(container, code));
     }
 
-    /// Any container that runs on a host.
+    /// Returns a random running container of a host.
     fn any_container(&mut self, agent: usize) -> Option<String> {
         let running: Vec<String> = self.agents[agent].running().into_values().flatten().collect();
         let refs: Vec<&str> = running.iter().map(String::as_str).collect();
         self.pick(&refs).map(str::to_owned)
     }
 
-    /// Everything is mended, and nothing breaks from here on.
+    /// Heals all faults and disables further ones.
     pub(crate) fn heal(&mut self) {
         self.tell(|| "everything is mended".to_owned());
         self.faults = Faults::Off;

@@ -1,14 +1,14 @@
-//! A leader that is lost and does not know: the other managers hear it no more, while agents still do. It goes on
-//! looking, deciding and answering for a while; nothing that it proposes is ever accepted.
+//! A stale leader, which is partitioned from the other managers but still reachable by agents. It keeps
+//! reconciling and responding until it detects the partition. None of its new proposals commit.
 
 use crate::tally::Met;
 use crate::world::{Event, World};
 
-/// Least and longest time until it notices.
+/// Minimum and maximum time until a stale leader steps down.
 const UNAWARE_MS: (u64, u64) = (500, 6_000);
 
 impl World {
-    /// The other managers lose touch with the leader and choose another one.
+    /// Partitions the leader from the other managers, which then elect a new one.
     pub(crate) fn part_from_leader(&mut self) {
         let Some(lead) = self.lead.take() else {
             return;
@@ -21,13 +21,13 @@ impl World {
         self.after(aware, Event::FormerAware(term));
     }
 
-    /// Whether a manager hears nothing of the others, and leads nobody.
+    /// Returns whether `manager` is the partitioned, stale leader.
     pub(crate) fn is_apart(&self, manager: usize) -> bool {
         let former = self.former.as_ref();
         former.is_some_and(|former| former.manager == manager)
     }
 
-    /// A leader that was lost notices it, and follows like the others.
+    /// Makes the stale leader of `term` step down and rejoin as a follower.
     pub(crate) fn former_aware(&mut self, term: u64) {
         if self.former.as_ref().is_none_or(|former| former.term != term) {
             return;
@@ -38,7 +38,7 @@ impl World {
         }
     }
 
-    /// Lets the leader of a term act, be it the present one or one that is lost and does not know.
+    /// Runs `act` as the leader of `term`, which may be the current leader or the stale one.
     pub(crate) fn as_leader_of(&mut self, term: u64, act: impl FnOnce(&mut Self)) {
         let is_former = self.former.as_ref().is_some_and(|former| former.term == term);
         if is_former {

@@ -1,5 +1,8 @@
-//! The manager that leads: it hears the agents, decides, proposes, and tells each agent what changed for it.
-//! It is lost like any other, with all that it had not yet proposed and some of what it had.
+//! Drives the production leader logic: handles agent messages, runs reconcile steps, proposes their changes
+//! and sends assignment updates to the agents.
+//!
+//! When a leader is lost, its in-memory state is discarded and only a random prefix of its pending proposals
+//! commits.
 
 use std::collections::BTreeMap;
 
@@ -24,71 +27,71 @@ use crate::managers::{Entry, Origin, entries_of};
 use crate::tally::Met;
 use crate::world::{Event, Faults, World};
 
-/// Steps with changes that one second may see: more is a leader that never comes to rest.
+/// Limit on steps that produce changes, per simulated second. Exceeding it fails the run as a livelock.
 const STEPS_PER_SECOND_MAX: u64 = 400;
 
-/// Entries between two looks at whether agents were told all that they should have been. One more comes at the end of a
-/// run.
+/// Log entries between checks that the incremental assignments match a full recomputation. The check also
+/// runs once the cluster has settled.
 const LOOK_ENTRIES: u64 = 200;
 
-/// How often a proposal takes long.
+/// Probability that a proposal commits slowly.
 const SLOW_LOG_PERCENT: u64 = 2;
-/// How often a report takes longer than what was proposed after it.
+/// Probability that a status report commits after later proposals.
 const LATE_REPORT_PERCENT: u64 = 15;
 
-/// One leadership.
+/// The in-memory state of the leader of one term.
 pub(crate) struct Lead {
     pub(crate) term: u64,
     pub(crate) manager: usize,
-    /// Cluster time when it began, and the world's time then.
+    /// Cluster time and simulated time at the start of the term.
     began: (u64, u64),
     leader: Leader,
     pub(crate) seen: Seen,
     in_flight: usize,
-    /// Whether the last step asked for a look when an agent has carried out more.
+    /// Whether the last step requested another step when an agent acknowledges an update.
     awaits_acks: bool,
-    /// The earliest look that is coming.
+    /// Time of the earliest scheduled step.
     look_at: Option<u64>,
     sessions: BTreeMap<usize, Session>,
     commit_at: u64,
     steps: (u64, u64),
 }
 
-/// The leader's end of a session.
+/// The leader's end of an agent session.
 struct Session {
     id: SessionId,
     epoch: u64,
     connection: u64,
     obeyed: Obeyed,
-    /// What the agent was told to run.
+    /// The assignments sent to the agent so far.
     set: AssignmentSet,
 }
 
 impl Lead {
-    /// The connection of an agent's open session.
+    /// Returns the connection number of an agent's open session.
     pub(crate) fn connection(&self, agent: usize) -> Option<u64> {
         self.sessions.get(&agent).map(|session| session.connection)
     }
 
-    /// Cluster time, moved by the monotonic clock alone.
+    /// Returns cluster time, which advances only with the monotonic clock during a term.
     pub(crate) fn now(&self, world_now: u64) -> Timestamp {
         Timestamp::from_ms(self.began.0 + (world_now - self.began.1))
     }
 }
 
 impl World {
-    /// The present state of the manager that leads.
+    /// Returns the leader's state, or `None` if there is no leader.
     pub(crate) fn leader_state(&self) -> Option<&State> {
         let lead = self.lead.as_ref()?;
         Some(&self.managers[lead.manager].state)
     }
 
-    /// The time that the leader goes by.
+    /// Returns the leader's cluster time, or `None` if there is no leader.
     pub(crate) fn cluster_now(&self) -> Option<Timestamp> {
         self.lead.as_ref().map(|lead| lead.now(self.now))
     }
 
-    /// The managers choose one that is up, if a majority is.
+    /// Elects a random available manager, if there is a quorum and no leader.
     pub(crate) fn elect(&mut self) {
         let up: Vec<usize> = (0..self.managers.len())
             .filter(|at| self.managers[*at].up && !self.is_apart(*at))
@@ -99,7 +102,7 @@ impl World {
         let manager = self.pick(&up).expect("a majority is up");
         self.deliver(manager, self.log.last());
         self.term += 1;
-        // Clocks of managers differ; cluster time never goes back for that.
+        // The managers' clocks differ, but cluster time must never go backwards.
         let skew = self.managers[manager].ahead_ms + self.between(0, 3_000);
         let newest = self.managers[manager].state.newest_time().as_ms();
         let now = newest.max(self.now + skew);
@@ -121,7 +124,7 @@ impl World {
         self.look_soon();
     }
 
-    /// The leader is gone.
+    /// Removes the current leader and schedules an election.
     pub fn lose_leader(&mut self) {
         if let Some(lead) = self.lead.take() {
             self.tally.count(Met::LeaderLost);
@@ -129,7 +132,8 @@ impl World {
         }
     }
 
-    /// Of what was proposed in a term, the first so many entries are accepted all the same; then another one begins.
+    /// Ends `term`: commits a random prefix of its pending proposals, drops the rest and schedules an
+    /// election.
     pub(crate) fn end_term(&mut self, term: u64) {
         self.tell(|| format!("term {term} ends"));
         let pending = self.take_commits(term);
@@ -147,7 +151,7 @@ impl World {
         self.after(delay, Event::Elect);
     }
 
-    /// Asks the log to accept a proposal of the present term, after those before it.
+    /// Schedules a proposal of the current term to commit after all earlier ones.
     pub(crate) fn propose(&mut self, proposal: Proposal, origin: Origin) {
         let delay = self.log_takes();
         let Some(lead) = &mut self.lead else {
@@ -162,7 +166,7 @@ impl World {
         self.at(at, Event::Commit(term, Box::new(Entry { proposal, origin })));
     }
 
-    /// How long a proposal takes; now and then a disk takes its time, and all that comes after waits for it.
+    /// Returns a random commit latency. An occasional slow disk write also delays all later proposals.
     fn log_takes(&mut self) -> u64 {
         if self.mishap(SLOW_LOG_PERCENT) {
             self.tally.count(Met::LogSlow);
@@ -171,7 +175,8 @@ impl World {
         self.between(1, 12)
     }
 
-    /// A report goes beside the steps; some take so long that the next session has begun before they are accepted.
+    /// Proposes a status report, independently of the leader's steps. Some reports are so late that they
+    /// commit after the agent's next session has started.
     fn propose_report(&mut self, proposal: Proposal) {
         let origin = Origin::Reports;
         let Some(term) = self.lead.as_ref().map(|lead| lead.term) else {
@@ -185,7 +190,7 @@ impl World {
         self.after(late, Event::Commit(term, Box::new(Entry { proposal, origin })));
     }
 
-    /// Lets the leader look at once.
+    /// Schedules an immediate step.
     pub(crate) fn look_soon(&mut self) {
         self.look_by(self.now);
     }
@@ -201,7 +206,8 @@ impl World {
         }
     }
 
-    /// The leader looks, unless it has something in flight: then it looks when that is applied.
+    /// Runs one reconcile step of the leader. While a previous step's proposals are in flight, the step is
+    /// deferred until they are applied.
     pub(crate) fn step(&mut self, term: u64) {
         let now = self.now;
         let Some(lead) = self.lead.as_mut().filter(|lead| lead.term == term) else {
@@ -221,7 +227,7 @@ impl World {
         let proposals = entries_of(cluster_now, step.groups);
         let led_ms = cluster_now.ms_since(lead.seen.led_since());
         let mut foreseen = None;
-        // What is never written is judged by nobody.
+        // A stale leader's proposals never commit, so they are not checked.
         if term == self.term {
             self.check_patience(&state, &proposals, led_ms);
             foreseen = self.check_choice(&state, &proposals, cluster_now);
@@ -248,12 +254,12 @@ impl World {
             self.propose(proposal, Origin::Step(foreseen.take()));
         }
         if let (true, Some(wake_at)) = (idle, step.wake_at) {
-            // A wait that is over without a decision would be looked at for ever.
+            // Wait at least 1 ms, or an expired timer that produces no change would loop forever.
             self.look_by((now + wake_at.ms_since(cluster_now)).max(now + 1));
         }
     }
 
-    /// The leader has applied an entry: it looks again, and tells the agents.
+    /// Handles an entry that the leader has applied: updates the agents and schedules a step.
     pub(crate) fn leader_applied(&mut self, applied: &Applied, origin: Origin) {
         match origin {
             Origin::Step(_) => {
@@ -324,7 +330,7 @@ impl World {
         }
     }
 
-    /// Whether agents were told all that they should have been by now.
+    /// Checks that each session's incrementally updated assignments match a full recomputation.
     pub(crate) fn check_told(&self) {
         let (Some(lead), Some(state)) = (&self.lead, self.leader_state()) else {
             return;
@@ -338,7 +344,7 @@ impl World {
         }
     }
 
-    /// Something reaches the leader.
+    /// Handles a message from an agent to the leader of `term`.
     pub(crate) fn hear(&mut self, term: u64, agent: usize, up: Up) {
         if self.lead.as_ref().is_none_or(|lead| lead.term != term) || !self.agents[agent].linked {
             return;
@@ -459,7 +465,8 @@ impl World {
         judge(state, self.agents[agent].node, open.obeyed, tasks)
     }
 
-    /// States that are replicated go to the log; the others are what the leader has seen.
+    /// Records task status reports in the leader's memory, and proposes those with a replicated state to the
+    /// log.
     fn take_reports(&mut self, agent: usize, session: SessionId, reports: Vec<(TaskId, TaskStatus)>) {
         let (node, now) = (self.agents[agent].node, self.now);
         let Some(lead) = &mut self.lead else {
@@ -476,7 +483,7 @@ impl World {
         let cluster_now = lead.now(now);
         let mut groups = Vec::new();
         for (task, status) in reports {
-            // Of what is replicated no words are kept.
+            // The leader keeps the message in memory only for transient states.
             let message = if is_transient(status.state) {
                 status.message.clone()
             } else {

@@ -1,5 +1,28 @@
-//! A whole cluster in one process, from one seed: managers fed from one ordered log, agents with the real decisions
-//! over an Engine in memory. No sockets, no runtime, no clock. Raft itself is not simulated.
+//! Deterministic simulation of a whole cluster in one process.
+//!
+//! The leader's decision logic, the replicated state machine and the agents' reconcilers are the production
+//! code. The network, the clocks and the Docker Engines are simulated, and a single ordered log stands in for
+//! Raft. There are no sockets, no async runtime and no wall clock, and all randomness comes from one seed, so
+//! a seed always reproduces its run.
+//!
+//! ```text
+//! operators --> leader --proposals--> log --entries--> managers --> watchers
+//!                | ^
+//!    assignments | | heartbeats, status reports
+//!                v |
+//!               agents --jobs--> fake Engines
+//! ```
+//!
+//! `World` holds all state and a queue of timed events. Each seed:
+//!
+//! 1. Bootstraps a cluster.
+//! 2. Injects faults while simulated operators change services, nodes and, in some seeds, a stack.
+//! 3. Heals all faults and checks that the cluster converges.
+//! 4. If it has a stack, powers hosts off permanently and checks that a deploy still completes.
+//!
+//! Invariants are checked throughout: after each log entry, leader step and agent action. Most are listed by
+//! number in `manager/core/README.md`. `Tally` counts the faults and decision branches that were exercised,
+//! and a full run fails if any count is zero.
 
 mod agents;
 mod ailments;

@@ -1,5 +1,7 @@
-//! What travels between agents and the leader, and how: in order within a session until it breaks, heartbeats each
-//! on their own way. Anything may be late, lost with its session, or come twice.
+//! The simulated network between the agents and the leader.
+//!
+//! Session messages are delivered in order until the session breaks. They may be delayed, duplicated or lost
+//! with their session. Heartbeats are unordered and may be lost individually.
 
 use shoal_agent::assignments::Update;
 use shoal_core::dispatcher::report::{Obeyed, Verdict};
@@ -11,59 +13,59 @@ use crate::agents::AgentEvent;
 use crate::tally::Met;
 use crate::world::{Event, World};
 
-/// From an agent.
+/// A message from an agent to the leader.
 #[derive(Debug, Clone)]
 pub(crate) enum Up {
-    /// Opens a session, with everything the agent knows.
+    /// Opens a session.
     Hello(Box<Greeting>),
-    /// A sign of life, and the index that was carried out.
+    /// A heartbeat with the index of the applied assignments.
     Heartbeat(SessionId, u64),
-    /// Statuses that changed.
+    /// Task statuses that changed.
     Reports(SessionId, Vec<(TaskId, TaskStatus)>),
-    /// Containers that are in no set.
+    /// Tasks that have a container but are not in the agent's assignments.
     Unknown(SessionId, Vec<TaskId>),
-    /// How the Engine does.
+    /// Whether the Engine responds.
     Engine(SessionId, EngineVoice),
-    /// The connection is gone.
+    /// The connection was closed.
     Broken(SessionId),
 }
 
-/// The first word of a session, with everything the agent knows.
+/// The first message of a session, with the agent's full state.
 #[derive(Debug, Clone)]
 pub(crate) struct Greeting {
     pub(crate) boot: String,
-    /// What the leader answers goes over this connection; on an older one it does not arrive.
+    /// The connection on which the leader responds. Responses on an outdated connection are dropped.
     pub(crate) connection: u64,
     pub(crate) obeyed: Obeyed,
     pub(crate) reports: Vec<(TaskId, TaskStatus)>,
 }
 
-/// To an agent.
+/// A message from the leader to an agent.
 #[derive(Debug, Clone)]
 pub(crate) enum Down {
-    /// The session is open, in this epoch.
+    /// Confirms the session and gives its epoch.
     Welcome(SessionId, u64),
-    /// A set or a change.
+    /// A full or incremental assignment update.
     Update(Box<Update>),
-    /// What to do with unknown containers.
+    /// Whether to keep or remove each unknown container.
     Verdicts(Vec<(TaskId, Verdict)>),
-    /// The heartbeat was heard.
+    /// Acknowledges a heartbeat.
     Heard,
-    /// The session is not known.
+    /// The leader does not know the session.
     Stale(SessionId),
 }
 
-/// How often a session breaks: once in so many messages.
+/// Probability per message that the session breaks.
 const BREAKS_PERCENT: u64 = 1;
-/// How often a message comes again, late.
+/// Probability that a message is delivered again later.
 const REPEATS_PERCENT: u64 = 2;
-/// How often a message is held up, with all that follow it in its session.
+/// Probability that a message is delayed, along with all later messages of its session.
 const HELD_UP_PERCENT: u64 = 1;
-/// How often a heartbeat is lost.
+/// Probability that a heartbeat or its response is lost.
 const LOST_PERCENT: u64 = 5;
 
 impl World {
-    /// Sends in the order of the session.
+    /// Sends a message to the leader, in session order.
     pub(crate) fn send_up(&mut self, agent: usize, up: Up) {
         let Some(term) = self.agents[agent].term else {
             return;
@@ -85,7 +87,7 @@ impl World {
         self.at(at, Event::Up(term, agent, up));
     }
 
-    /// Sends on its own way.
+    /// Sends a message to the leader, unordered and unreliably.
     pub(crate) fn send_up_unordered(&mut self, agent: usize, up: Up) {
         let delay = self.between(1, 15);
         let mislaid = self.mishap(LOST_PERCENT);
@@ -96,7 +98,7 @@ impl World {
         }
     }
 
-    /// Sends in the order of the session.
+    /// Sends a message to an agent, in session order.
     pub(crate) fn send_down(&mut self, agent: usize, down: Down) {
         if !self.agents[agent].linked {
             return;
@@ -116,7 +118,7 @@ impl World {
         self.at(at, Event::Down(agent, life, down));
     }
 
-    /// Sends on its own way.
+    /// Sends a message to an agent, unordered and unreliably.
     pub(crate) fn send_down_unordered(&mut self, agent: usize, down: Down) {
         let delay = self.between(1, 15);
         if !self.mishap(LOST_PERCENT) && self.agents[agent].linked {
@@ -125,7 +127,8 @@ impl World {
         }
     }
 
-    /// How long a message of a session takes. Heartbeats, and the messages of other sessions, overtake one that is held up.
+    /// Returns a random latency for a session message. Heartbeats and other sessions overtake a delayed
+    /// message.
     fn delay(&mut self) -> u64 {
         if !self.mishap(HELD_UP_PERCENT) {
             return self.between(1, 15);
@@ -134,13 +137,15 @@ impl World {
         self.between(100, 2_500)
     }
 
-    /// The connection that the leader's end of a session goes over.
+    /// Returns the connection of the leader's session with `agent`, or the agent's current connection if
+    /// there is no session.
     fn connection_of(&self, agent: usize) -> u64 {
         let session = self.lead.as_ref().and_then(|lead| lead.connection(agent));
         session.unwrap_or(self.agents[agent].connection)
     }
 
-    /// The connection of a session breaks: nothing that is on its way arrives, and both ends notice.
+    /// Breaks an agent's connection. Messages in flight to the agent are lost, and both ends detect the
+    /// break.
     pub(crate) fn break_session(&mut self, agent: usize) {
         self.tally.count(Met::SessionBroken);
         self.tell(|| format!("session of agent {agent} breaks"));
@@ -153,7 +158,7 @@ impl World {
         self.connect_later(agent);
     }
 
-    /// Tries again after a while that differs from agent to agent.
+    /// Schedules a reconnect after a random delay.
     pub(crate) fn connect_later(&mut self, agent: usize) {
         let delay = self.between(50, 1_000);
         let life = self.agents[agent].life;

@@ -1,4 +1,4 @@
-//! Enums that know all of their variants, and say what each is: a list beside them could miss one.
+//! A macro for enums that list and describe their own variants. A separately maintained list could miss one.
 
 macro_rules! listed {
     ($(#[$about:meta])* $name:ident { $($variant:ident = $words:literal,)* }) => {
@@ -9,10 +9,10 @@ macro_rules! listed {
         }
 
         impl $name {
-            /// All of them, in their order.
+            /// All variants, in declaration order.
             pub(crate) const ALL: &'static [Self] = &[$(Self::$variant,)*];
 
-            /// What it is.
+            /// Returns the variant's description.
             pub(crate) const fn words(self) -> &'static str {
                 match self {
                     $(Self::$variant => $words,)*

@@ -1,5 +1,5 @@
-//! `cargo sim` runs many seeds and says what they met; `cargo sim 7` tells the story of seed 7; `cargo sim --mutants`
-//! looks whether mistakes are found.
+//! The simulator's command line. `cargo sim` runs many seeds and prints their coverage, `cargo sim 7` prints
+//! the trace of seed 7, and `cargo sim --mutants` checks that injected bugs are detected.
 
 mod mutants;
 mod plant;
@@ -11,24 +11,24 @@ use clap::Parser;
 use mimalloc::MiMalloc;
 use shoal_sim::{Failure, SEEDS, Story, run, run_all};
 
-/// Runs a whole cluster in one process, breaks what can break, and checks all that must hold.
+/// Simulate a whole cluster in one process, inject faults and check invariants
 #[derive(Debug, Parser)]
 #[command(name = "cargo sim")]
 struct Asked {
-    /// Tells the story of this seed alone
+    /// Run only this seed and print its trace
     seed: Option<u64>,
-    /// How many seeds to run
+    /// Number of seeds to run
     #[arg(long, default_value_t = SEEDS)]
     seeds: u64,
-    /// The first seed to run
+    /// First seed to run
     #[arg(long, default_value_t = 0)]
     first: u64,
-    /// Makes known mistakes in a copy, one at a time, until each is found
+    /// Inject known bugs into a copy of the source, one at a time, and check that each is detected
     #[arg(long, conflicts_with = "seed")]
     mutants: bool,
 }
 
-/// As the manager has it.
+/// The same allocator as the manager's.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
@@ -87,7 +87,7 @@ fn run_many(first: u64, seeds: u64) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Runs the seed once more, now with a story: its end is printed when it fails again.
+/// Reruns a failed seed with tracing enabled, which prints the end of the trace when it fails again.
 fn explain(failure: &Failure) -> ExitCode {
     let seed = failure.seed;
     if run(seed, Story::Kept).is_ok() {

@@ -1,5 +1,5 @@
-//! The one ordered log, and managers that follow it: they fall behind, crash to their last snapshot and come back. All
-//! must hold the same state at the same index.
+//! The ordered log that stands in for Raft, and the managers that follow it. Managers lag, crash and recover
+//! from their last snapshot. All must have the same state at the same index.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,83 +18,87 @@ use crate::size::WATCH_EVENTS;
 use crate::tally::Met;
 use crate::world::{Event, World};
 
-/// Entries between two snapshots.
+/// Log entries between snapshots.
 const SNAPSHOT_ENTRIES: u64 = 50;
 
-/// One entry of so many is written as bytes and read again, as all are between real managers. That is dear, and every kind
-/// of change has its turn.
+/// One entry in this many is encoded and decoded, as every entry is in production. Encoding all would be
+/// slow, and the sample still covers every kind of change.
 const WRITTEN_ENTRIES: u64 = 16;
 
-/// Of so many entries in a row the first so many are applied by two managers, each by itself, to see that they agree. One
-/// that comes back does the same from its snapshot on.
+/// `(period, count)`: a follower independently applies the first `count` of every `period` entries, to check
+/// that applying is deterministic. A restarted manager does the same for all entries since its snapshot.
 const APPLIED_TWICE: (u64, u64) = (400, 50);
 
-/// Groups that fit into one entry for certain. Where a step has more they are written down to see, which is dear.
+/// Number of groups that always fit in one entry. A step with more is encoded to measure its size, which is
+/// slow.
 const ENTRY_GROUPS: usize = 20;
 
-/// A proposal on its way, and whose it is.
+/// A pending proposal and its origin.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) proposal: Proposal,
     pub(crate) origin: Origin,
 }
 
-/// Who waits for a proposal.
+/// The source of a proposal, which determines how the leader handles its commit.
 #[derive(Debug, Clone)]
 pub(crate) enum Origin {
-    /// The leader's step.
+    /// A reconcile step of the leader, with its precomputed result if there is one.
     Step(Option<Box<Foreseen>>),
-    /// A session that begins.
+    /// A new agent session.
     Arrival {
         agent: usize,
         session: SessionId,
         epoch: u64,
         greeting: Box<Greeting>,
     },
-    /// Reports of an agent.
+    /// An agent's status reports.
     Reports,
-    /// An operator.
+    /// An operator request.
     Operator,
 }
 
-/// What an entry does, found out when its leader decided on it.
+/// The result of applying an entry, computed when the leader's step was checked. It saves applying the entry
+/// twice.
 #[derive(Debug, Clone)]
 pub(crate) struct Foreseen {
-    /// Index and trail of the state that was looked at: where the entry comes next, this is what becomes of it.
+    /// Index and checksum of the base state. The result is valid only if the entry is appended directly to
+    /// that state.
     pub(crate) on: (u64, Digest),
     pub(crate) after: State,
     pub(crate) applied: Applied,
 }
 
-/// What was accepted, in order, and the state it leads to.
+/// The committed entries and the state that they produce.
 #[derive(Default)]
 pub(crate) struct Log {
-    /// Index of the last entry that everybody has, or will read in a snapshot.
+    /// Index of the last compacted entry. Every manager has applied it or has it in a snapshot.
     forgotten: u64,
-    /// Those after it.
+    /// The entries after the compacted prefix.
     entries: VecDeque<Written>,
     /// The state after the last entry.
     pub(crate) front: State,
-    /// The state of which managers made their last snapshot.
+    /// The state at the latest snapshot.
     saved: State,
 }
 
-/// An entry of the log, and what it led to.
+/// A committed entry with the resulting state checksum and events.
 struct Written {
     proposal: Arc<Proposal>,
     trail: Digest,
     events: Vec<Changed>,
 }
 
-/// One manager.
+/// A simulated manager.
 #[derive(Debug)]
 pub(crate) struct Manager {
     pub(crate) state: State,
     pub(crate) ring: Ring,
     pub(crate) up: bool,
-    /// How far its clock is ahead of the slowest.
+    /// Offset of the manager's clock from simulated time.
     pub(crate) ahead_ms: u64,
-    /// While it is down: what it will read. Written and read only then, for that costs as much as many entries.
+    /// The snapshot that a crashed manager recovers from. It is encoded and decoded only on recovery, because
+    /// that costs as much as applying many entries.
     saved: State,
 }
 
@@ -111,7 +115,7 @@ impl Default for Manager {
 }
 
 impl Log {
-    /// Index of the last entry.
+    /// Returns the index of the last entry.
     pub(crate) fn last(&self) -> u64 {
         self.forgotten + self.entries.len() as u64
     }
@@ -137,13 +141,13 @@ impl Log {
         applied
     }
 
-    /// The entry that follows an index.
+    /// Returns the entry at `index + 1`.
     fn after(&self, index: u64) -> &Written {
         let at = usize::try_from(index - self.forgotten).expect("an index fits");
         &self.entries[at]
     }
 
-    /// Forgets entries that nobody will read.
+    /// Compacts the log up to and including `upto`.
     fn forget(&mut self, upto: u64) {
         while self.forgotten < upto {
             self.entries.pop_front();
@@ -153,7 +157,7 @@ impl Log {
 }
 
 impl World {
-    /// A proposal of a term is accepted, if that term still leads.
+    /// Commits a proposal if the leader of `term` is still the current leader.
     pub(crate) fn commit(&mut self, term: u64, entry: Entry) {
         if self.lead.as_ref().is_some_and(|lead| lead.term == term) {
             let (applied, origin) = self.append(entry);
@@ -163,14 +167,14 @@ impl World {
         }
     }
 
-    /// What managers read of a proposal that another one wrote.
+    /// Encodes and decodes a proposal, as replication to another manager would.
     fn as_read(&self, mut proposal: Proposal) -> Proposal {
         let bytes = self.log.front.encode_entry(&mut proposal);
         let bytes = bytes.unwrap_or_else(|error| self.fail(&format!("{error}")));
         Proposal::from_bytes(&bytes).unwrap_or_else(|error| self.fail(&format!("{error}")))
     }
 
-    /// Writes an entry down as every manager will read it, and checks what it did.
+    /// Appends an entry, checks the invariants, and schedules its delivery to the managers.
     pub(crate) fn append(&mut self, entry: Entry) -> (Applied, Origin) {
         let Entry {
             mut proposal,
@@ -217,7 +221,7 @@ impl World {
         (applied, origin)
     }
 
-    /// Forgets entries that every manager has, or will find in the snapshot it reads.
+    /// Compacts the entries that every manager has applied or has in its snapshot.
     fn forget_entries(&mut self) {
         let has = |manager: &Manager| match manager.up {
             true => manager.state.index(),
@@ -242,9 +246,10 @@ impl World {
         self.check_way_back(before, applied);
     }
 
-    /// A manager reads the log up to an index. What one comes to entry by entry, the others take from there.
+    /// Brings a manager up to at least index `upto`. To save time it usually copies the log's latest state
+    /// instead of applying each entry.
     pub(crate) fn deliver(&mut self, manager: usize, upto: u64) {
-        // A log that was restored is shorter than it was.
+        // A restore may have shortened the log since this delivery was scheduled.
         let upto = upto.min(self.log.last());
         let hears = self.managers[manager].up && !self.is_apart(manager);
         if !hears || self.managers[manager].state.index() >= upto {
@@ -266,7 +271,7 @@ impl World {
         }
     }
 
-    /// Who applies entries beside the log itself: the first manager that is up and does not lead.
+    /// Returns the manager that applies entries independently: the first follower that is up and connected.
     fn reader(&self) -> Option<usize> {
         let leads = self.lead.as_ref().map(|lead| lead.manager);
         let reads = |at: &usize| self.managers[*at].up && !self.is_apart(*at) && leads != Some(*at);
@@ -291,7 +296,7 @@ impl World {
         }
     }
 
-    /// A manager loses all but its last snapshot.
+    /// Crashes a manager, which loses all state but its last snapshot, and schedules its restart.
     pub fn manager_down(&mut self, manager: usize) {
         self.tally.count(Met::ManagerCrashed);
         self.tell(|| format!("manager {manager} crashes"));
@@ -307,7 +312,7 @@ impl World {
         self.after(delay, Event::ManagerUp(manager));
     }
 
-    /// All managers go back to a state from before, as from a backup, in a new incarnation of the cluster.
+    /// Restores all managers to `saved`, as from a backup, and starts a new incarnation of the cluster.
     pub fn restore(&mut self, saved: State) {
         self.lose_leader();
         self.log.entries.clear();
@@ -330,7 +335,7 @@ impl World {
         });
     }
 
-    /// A manager comes back from its snapshot and reads what it missed.
+    /// Restarts a manager from its snapshot and replays the entries that it missed.
     pub(crate) fn manager_up(&mut self, manager: usize) {
         if self.managers[manager].up {
             return;
@@ -352,7 +357,7 @@ impl World {
     }
 }
 
-/// The proposals that a leader's step is written as.
+/// Packs the groups of a leader step into proposals.
 pub(crate) fn entries_of(now: Timestamp, groups: Vec<Group>) -> Vec<Proposal> {
     let cause = Cause::default();
     if (1..=ENTRY_GROUPS).contains(&groups.len()) {
@@ -362,7 +367,7 @@ pub(crate) fn entries_of(now: Timestamp, groups: Vec<Group>) -> Vec<Proposal> {
     proposals.unwrap_or_else(|error| panic!("a step cannot be written: {error}"))
 }
 
-/// An entry for whoever reads the story: whose it is, what became of its groups, and what it changed.
+/// Formats an entry for the trace: its action, the result of each group, and the objects that changed.
 fn story_of(proposal: &Proposal, applied: &Applied) -> String {
     let outcomes = applied.results.iter();
     let outcomes: String = outcomes

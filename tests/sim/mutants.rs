@@ -1,20 +1,20 @@
-//! Mistakes that the simulation must find: `cargo sim --mutants` makes them one at a time. Each puts one expression in
-//! the place of another that occurs once in its file; the tidy test looks whether it still does.
+//! Bugs that the simulation must detect. `cargo sim --mutants` injects them one at a time. Each replaces an
+//! expression that occurs exactly once in its file, which a tidy test verifies.
 
-/// One mistake.
+/// A deliberately injected bug.
 #[derive(Debug)]
 pub(crate) struct Mutant {
-    /// What is wrong with it.
+    /// Description of the bug.
     pub(crate) name: &'static str,
-    /// From the top of the workspace.
+    /// Path relative to the workspace root.
     pub(crate) file: &'static str,
-    /// The right expression.
+    /// The correct expression.
     pub(crate) from: &'static str,
-    /// The wrong one.
+    /// The faulty replacement.
     pub(crate) to: &'static str,
 }
 
-/// All of them. Their places are their numbers.
+/// All mutants. A mutant's number is its index.
 pub(crate) static MUTANTS: [Mutant; 16] = [
     Mutant {
         name: "a guard is not checked",

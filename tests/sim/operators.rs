@@ -1,5 +1,5 @@
-//! What operators do meanwhile: services come, grow, change, go back and go; nodes are drained and taken in again.
-//! Now and then a call is sent twice, as after a lost answer.
+//! The simulated operator workload. Operators create, scale, update, roll back and remove services, and drain
+//! and reactivate nodes. Some requests are sent twice, as after a lost response.
 
 use std::collections::BTreeSet;
 
@@ -21,11 +21,11 @@ use crate::size::{NODES, OPERATOR_MS, STORM_CALLS, ZONES};
 use crate::tally::Met;
 use crate::world::{Event, Faults, World};
 
-/// Time between two looks at what is missing.
+/// Interval between checks for missing nodes and services.
 const RESTOCK_MS: u64 = 3_000;
 
 impl World {
-    /// An operator does something, and will again.
+    /// Performs a random operator action and schedules the next.
     pub(crate) fn operator(&mut self) {
         if self.faults == Faults::Off {
             return;
@@ -50,7 +50,8 @@ impl World {
         self.after(next, Event::Operator);
     }
 
-    /// Puts back what is missing, one thing after the other: each is planned on a state that has the one before.
+    /// Replaces one missing node or service, and schedules the next check. Adding one at a time lets each
+    /// request be planned on a state that includes the previous one.
     pub(crate) fn restock(&mut self) {
         if self.faults == Faults::Off {
             return;
@@ -65,7 +66,7 @@ impl World {
         self.after(next, Event::Restock);
     }
 
-    /// One more host with an agent joins.
+    /// Joins a new host to the cluster.
     pub(crate) fn join(&mut self) {
         let cluster = self.leader_state().and_then(|state| state.cluster());
         let Some(cluster) = cluster.map(|cluster| cluster.id) else {
@@ -76,7 +77,7 @@ impl World {
         group.put(node);
         self.propose_call("node join", group);
         self.tally.count(Met::HostJoined);
-        // It can pull what the others can.
+        // The new host must be able to pull the same images as the others.
         self.publish();
         self.agent_wakes(self.agents.len() - 1);
     }
@@ -87,7 +88,7 @@ impl World {
         }
     }
 
-    /// Any service of this kind that was not removed.
+    /// Returns a random service that matches the predicate and has not been removed.
     pub(crate) fn any_service(&mut self, is_right: impl Fn(&Service) -> bool) -> Option<ServiceId> {
         let live = self.front().services();
         let right = live.filter(|service| service.removed_at.is_none() && is_right(service));
@@ -95,7 +96,8 @@ impl World {
         self.pick(&right)
     }
 
-    /// Plans a change on the leader and proposes it; what is refused is refused. Whether it was proposed.
+    /// Plans a request on the leader's state and proposes it. Returns `false` if there is no leader or
+    /// planning fails.
     pub fn call<E: std::fmt::Display>(
         &mut self,
         what: &str,
@@ -105,7 +107,7 @@ impl World {
         state.is_some_and(|state| self.call_on(&state, what, plan))
     }
 
-    /// The same, planned on a state that may be older.
+    /// Plans a request on `state`, which may be stale, and proposes it.
     fn call_on<E: std::fmt::Display>(
         &mut self,
         state: &State,
@@ -133,7 +135,7 @@ impl World {
         }
     }
 
-    /// Proposes a group as an operator's call, sometimes twice.
+    /// Proposes a group as an operator request, sometimes twice with the same request id.
     pub(crate) fn propose_call(&mut self, what: &str, group: Group) {
         let Some(now) = self.cluster_now() else {
             return;
@@ -176,7 +178,8 @@ impl World {
         image.clone_into(&mut template.container.image);
         template.force_update += 1;
         if self.chance(35) {
-            // The new tasks may not fit where the old ones are.
+            // Change the reservation and constraints, so that the new tasks may not fit on the old tasks'
+            // nodes.
             template.resources.reservations.memory_bytes = self.between(0, 4) << 28;
             let zone = self.pick(&ZONES).unwrap_or("a");
             let elsewhere = self.chance(60).then(|| format!("node.labels.zone!={zone}"));
@@ -191,7 +194,7 @@ impl World {
         }
     }
 
-    /// Says something to an update that is under way, or waits.
+    /// Pauses, resumes, continues or aborts a random unfinished rollout.
     pub(crate) fn steer(&mut self) {
         if self.faults == Faults::Off {
             return;
@@ -214,7 +217,8 @@ impl World {
         }
     }
 
-    /// Many calls that were all planned on one state: of those that change the same, one succeeds.
+    /// Sends many scale requests that are all planned on the same state. Of those that conflict, only one
+    /// succeeds.
     pub(crate) fn storm(&mut self) {
         let Some(old) = self.leader_state().cloned() else {
             return;
@@ -230,7 +234,7 @@ impl World {
         }
     }
 
-    /// A service gets new tasks of what it is.
+    /// Redeploys the service `name` with new tasks.
     pub(crate) fn deploy(&mut self, name: &str) {
         let found = self.leader_state().and_then(|state| state.service_named(name));
         if let Some(id) = found.map(|service| service.id) {
@@ -238,7 +242,7 @@ impl World {
         }
     }
 
-    /// Another image under a new revision.
+    /// Updates a service to `image`, forcing a new revision.
     pub(crate) fn update_to(&mut self, id: ServiceId, image: &str) {
         let Some(mut spec) = self.leader_state().and_then(|state| spec_of(state, id)) else {
             return;
@@ -246,7 +250,7 @@ impl World {
         image.clone_into(&mut spec.template.container.image);
         spec.template.force_update += 1;
         if self.faults == Faults::Off {
-            // Nobody is there any more to approve it, or to mend what it would go back to.
+            // After the fault phase no operator approves a batch or fixes a broken rollback target.
             let policy = &mut spec.settings.update;
             policy.pause_after = PauseAfter::Never;
             if !spec.settings.mode.is_job() {
@@ -258,7 +262,7 @@ impl World {
         });
     }
 
-    /// Takes a node out of the cluster by force: its tasks are nobody's any more.
+    /// Force-removes a node from the cluster, which orphans its tasks.
     pub(crate) fn remove_node(&mut self, agent: usize) {
         let id = self.agents[agent].node;
         let node = self.leader_state().and_then(|state| state.node(id).cloned());
@@ -280,7 +284,7 @@ impl World {
         }
     }
 
-    /// Gives a node another zone: services with a constraint may have to leave it.
+    /// Moves a random node to a random zone, which may evict tasks that have a zone constraint.
     fn label_node(&mut self) {
         let nodes: Vec<_> = self.front().nodes().map(|node| node.id).collect();
         let zone = self.pick(&ZONES).unwrap_or("a");
@@ -313,7 +317,7 @@ impl World {
         }
     }
 
-    /// A drain may turn out to be a mistake while a replacement is on its way.
+    /// Randomly schedules undoing a drain for which `applied` has just created a replacement task.
     pub(crate) fn regret_drains(&mut self, applied: &Applied) {
         let made = applied.events.iter().filter(|event| event.before().is_none());
         let drained = made.filter_map(|event| match event.after() {
@@ -331,13 +335,13 @@ impl World {
         }
     }
 
-    /// A drain was a mistake.
+    /// Reactivates a drained node.
     pub(crate) fn take_back_drain(&mut self, node: NodeId) {
         self.tally.count(Met::DrainTakenBack);
         self.set_availability(node, Availability::Active);
     }
 
-    /// Allows or forbids tasks on a node.
+    /// Sets a node's availability, unless it is unchanged.
     pub(crate) fn set_availability(&mut self, node: NodeId, availability: Availability) {
         let Some(found) = self.leader_state().and_then(|state| state.node(node)) else {
             return;
@@ -352,7 +356,8 @@ impl World {
         self.propose_call(&format!("node {availability}"), group);
     }
 
-    /// What is left for operators once everything works: images that never will, rollouts that paused, nodes.
+    /// Cleans up after the fault phase: reactivates the nodes (sometimes draining one), and updates the
+    /// services that have a broken image or a paused rollout.
     pub(crate) fn tidy_up(&mut self) {
         let nodes: Vec<_> = self.front().nodes().map(|node| node.id).collect();
         for (at, node) in nodes.into_iter().enumerate() {

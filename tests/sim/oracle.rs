@@ -1,5 +1,5 @@
-//! What only the whole can show: what agents do is what the log said, one container per task, nothing left over,
-//! and no more tasks than the faults account for.
+//! Invariants that need a view of the whole cluster: agents act only on committed decisions, each task has
+//! one container, repeated requests are idempotent, and no containers are left over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,21 +21,21 @@ use crate::tally::Met;
 use crate::truth::Truth;
 use crate::world::World;
 
-/// What was counted over a run.
+/// The history of a run that the checks depend on.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
-    /// Tasks that were ever made.
+    /// All tasks created so far.
     pub(crate) made: BTreeSet<TaskId>,
-    /// What really became of the containers.
+    /// The actual history of the containers.
     pub(crate) truth: Truth,
-    /// Tasks of which an agent was told by name that they are to go.
+    /// Tasks that an agent was explicitly instructed to remove.
     pub(crate) dismissed: BTreeSet<TaskId>,
-    /// What each call was answered first.
+    /// The first result of each request.
     answers: BTreeMap<RequestId, Vec<GroupResult>>,
 }
 
 impl World {
-    /// 7. A call that comes again gets its first answer and changes nothing.
+    /// Checks invariant 7: a repeated request returns its first result and changes no state.
     pub(crate) fn check_answer(&mut self, request: RequestId, applied: &Applied) {
         let first = self.oracle.answers.get(&request).cloned();
         match first {
@@ -49,7 +49,8 @@ impl World {
         }
     }
 
-    /// 26. An update that fails is turned back to the last content that was good, unless that is the one that failed.
+    /// Checks invariant 26: a failed update rolls back to the content of the last good revision, unless that
+    /// content is the one that failed.
     pub(crate) fn check_way_back(&self, before: &State, applied: &Applied) {
         let content = |state: &State, id| state.revision(id).map(|revision| revision.digest);
         for event in &applied.events {
@@ -72,15 +73,18 @@ impl World {
         }
     }
 
-    /// What the leader chose is judged on what it saw, however much happens until that is written. What comes of it is
-    /// returned, where it is one entry: most are the next in the log.
+    /// Checks a step's decisions against the state that the leader read, which may be outdated by the time
+    /// they commit.
+    ///
+    /// If the step changes tasks and is a single entry, returns the result of applying it. Most such entries
+    /// are the next in the log, which can then reuse the result.
     pub(crate) fn check_choice(
         &mut self,
         saw: &State,
         proposals: &[Proposal],
         now: Timestamp,
     ) -> Option<Box<Foreseen>> {
-        // All that is judged is what becomes of tasks; many steps only forget some.
+        // Only task changes are checked. Many steps only prune old tasks.
         let is_judged = |change: &Change| matches!(change, Change::Put(Object::Task(_)));
         let groups = proposals.iter().flat_map(|proposal| &proposal.groups);
         if !groups.flat_map(|group| &group.changes).any(is_judged) {
@@ -111,7 +115,7 @@ impl World {
         })
     }
 
-    /// 31. No node is down by the word of a leader who has not listened for as long as a node may be silent.
+    /// Checks invariant 31: a new leader marks no node down before it has led for a full heartbeat timeout.
     pub(crate) fn check_patience(&self, saw: &State, proposals: &[Proposal], led_ms: u64) {
         if led_ms >= silence_max_ms(saw.cluster_spec()) {
             return;
@@ -128,7 +132,7 @@ impl World {
         }
     }
 
-    /// Counts what an entry made.
+    /// Records the tasks that an entry created.
     pub(crate) fn count_changes(&mut self, applied: &Applied) {
         for event in &applied.events {
             if let Changed::Put {
@@ -141,8 +145,9 @@ impl World {
         }
     }
 
-    /// Invariant 12: A container is started only for a task that the log gave to this node, and stopped only on its
-    /// word, for its own failing health, or when nothing runs in it.
+    /// Checks invariant 12: an agent starts a container only for a task that the log assigned to its node. It
+    /// stops or removes a running container only on a committed decision, or because its health check or hook
+    /// failed or was interrupted.
     pub(crate) fn check_action(&self, agent: usize, action: &Action) {
         let task = self.front().task(action.task());
         let node = self.agents[agent].node;
@@ -177,7 +182,8 @@ impl World {
         }
     }
 
-    /// Invariant 13: One container per task runs on a node, and none beside that of the task whose place it inherits.
+    /// Checks invariant 13: a node runs at most one container per task, and never runs a task together with
+    /// the predecessor from which it inherits its reservation.
     pub(crate) fn check_containers(&self, agent: usize) {
         let (node, running) = (self.agents[agent].node, self.agents[agent].running());
         if let Some(violation) = invariants::check_containers(self.front(), node, &running).first() {
@@ -185,7 +191,8 @@ impl World {
         }
     }
 
-    /// 14 and the rest of what must be true of a cluster at rest.
+    /// Checks the invariants of a settled cluster, including invariant 14: each member runs containers for
+    /// exactly the tasks that the state records as running.
     pub fn check_settled(&self) {
         let violations = invariants::check_settled(self.front());
         if let Some(first) = violations.first() {
@@ -207,7 +214,7 @@ impl World {
         }
     }
 
-    /// Containers that run anywhere, with their tasks.
+    /// Returns all running containers, by host and task.
     #[must_use]
     pub fn all_running(&self) -> BTreeMap<(usize, TaskId), Vec<String>> {
         let per_agent = self.agents.iter().enumerate();
@@ -216,7 +223,7 @@ impl World {
             .collect()
     }
 
-    /// The state as an operator would see it, for a failing run.
+    /// Formats the nodes, services and tasks for a failure message.
     pub(crate) fn picture(&self) -> String {
         let state = self.front();
         let mut lines = Vec::new();

@@ -1,5 +1,5 @@
-//! The last act of some seeds: hosts die for good. What the cluster reports must match the containers that really run, and a
-//! deploy must still reach its outcome.
+//! The final phase of seeds with a stack: hosts fail permanently. The reported task counts must match the
+//! running containers, and a deploy must still converge.
 
 use shoal_core::stack::deploy::{Prune, StackOrder, deploy};
 use shoal_core::stack::{Asker, Telling};
@@ -12,13 +12,13 @@ use crate::size::{REST_MS, SETTLE_MS};
 use crate::world::World;
 
 const STACK: &str = "survivor";
-/// Hosts that die.
+/// Number of hosts that fail.
 const DEAD_HOSTS: usize = 2;
-/// By when the leader must have noticed.
+/// Time within which the leader must detect the failure.
 const DETECTION_MS: u64 = 20_000;
 
 impl World {
-    /// Runs the act on a cluster that is at rest.
+    /// Runs the outage phase on a settled cluster.
     pub(crate) fn lose_hosts_for_good(&mut self) {
         self.deploy_and_wait("web:1");
         let members: Vec<usize> = (0..self.agents.len())
@@ -83,7 +83,8 @@ impl World {
         ));
     }
 
-    /// Compares the running tasks that are reported of each service with its containers on hosts that have power.
+    /// Compares each service's reported number of running tasks with its containers on powered hosts, using
+    /// `agree`.
     fn check_counts(&self, agree: fn(usize, usize) -> bool) {
         let state = self.front();
         let status = Status::new(state, state.newest_time());

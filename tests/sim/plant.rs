@@ -1,6 +1,7 @@
-//! Makes the mistakes of the table, each by itself, and looks whether they are found: all of them are planted into a
-//! copy of the core, the agent and the simulation, which is built once, and a variable says which one is made. Nothing
-//! outside the copy changes.
+//! Mutation testing: checks that the simulation detects each bug in the mutant table.
+//!
+//! All mutants are patched into a copy of the core, the agent and the simulation. The copy is built once, and
+//! an environment variable selects the active mutant. Files outside the copy are not modified.
 
 use std::fs;
 use std::io;
@@ -9,16 +10,16 @@ use std::process::Command;
 
 use crate::mutants::MUTANTS;
 
-/// What is copied. The other packages are used from where they are.
+/// The packages that are copied. The others are used in place.
 const COPIED: [&str; 3] = ["manager/core", "agent", "tests/sim"];
 
-/// Where the copy lies.
+/// Location of the copy, relative to the workspace root.
 const COPY: &str = "target/mutants";
 
-/// The variable with the number of a mistake.
+/// The environment variable that holds the number of the active mutant.
 const CHOICE: &str = "SHOAL_MUTANT";
 
-/// In each copied package: whether a mistake is made in this run.
+/// Source of the module that is added to each copied package to test whether a mutant is active.
 const MODULE: &str = r#"//! Which mistake is made in this run.
 
 use std::sync::LazyLock;
@@ -30,14 +31,14 @@ pub(crate) fn on(number: usize) -> bool {
 }
 "#;
 
-/// Seeds that must hold in the copy as long as no mistake is made.
+/// Number of seeds that the copy must pass with no mutant active.
 const SOUND_SEEDS: u64 = 20;
 
-/// Makes every mistake, looks for it in so many seeds, and says what became of it. How many were not
-/// found.
+/// Runs up to `seeds` seeds against each mutant and prints the results. Returns the number of undetected
+/// mutants.
 ///
 /// # Errors
-/// When the copy cannot be made or built, or does not even hold without a mistake.
+/// Fails if the copy cannot be created or built, or if it fails with no mutant active.
 pub(crate) fn run(seeds: u64) -> io::Result<usize> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../..")
@@ -66,7 +67,8 @@ pub(crate) fn run(seeds: u64) -> io::Result<usize> {
     Ok(missed)
 }
 
-/// The seed that finds a mistake.
+/// Runs the simulation with mutant `number` active. Returns the output line that names the failing seed, if
+/// any.
 fn look_for(copy: &Path, number: usize, seeds: u64) -> io::Result<Option<String>> {
     let out = simulation(copy, seeds).env(CHOICE, number.to_string()).output()?;
     if out.status.success() {
@@ -79,7 +81,7 @@ fn look_for(copy: &Path, number: usize, seeds: u64) -> io::Result<Option<String>
         .map(str::to_owned))
 }
 
-/// So many seeds of the copy.
+/// Returns the command that runs `seeds` seeds in the copy.
 fn simulation(copy: &Path, seeds: u64) -> Command {
     let mut command = Command::new(env!("CARGO"));
     command.args(["test", "--config", "../../.cargo/sim.toml", "--quiet"]);
@@ -93,13 +95,13 @@ fn simulation(copy: &Path, seeds: u64) -> Command {
         &seeds.to_string(),
     ]);
     command.current_dir(copy).env_remove(CHOICE);
-    // What is planted need not be pretty.
+    // The patched code need not pass the lints.
     command.env("CARGO_TARGET_DIR", copy.join("target"));
     command.env("RUSTFLAGS", "--cap-lints=allow");
     command
 }
 
-/// Copies a folder, with the mistakes that belong into its files.
+/// Copies a directory recursively, patching the mutants into its files.
 fn plant(root: &Path, copy: &Path, folder: &Path) -> io::Result<()> {
     fs::create_dir_all(copy.join(folder))?;
     for entry in fs::read_dir(root.join(folder))? {
@@ -128,7 +130,8 @@ fn with_mistakes(path: &Path, mut text: String) -> String {
     text
 }
 
-/// The workspace of the copy: what was copied, and everything else by its full path.
+/// Returns the copy's workspace manifest. The copied packages are its members, and all other path
+/// dependencies become absolute.
 fn manifest(root: &Path) -> io::Result<String> {
     let text = fs::read_to_string(root.join("Cargo.toml"))?;
     let members = text.split_once("members = [");

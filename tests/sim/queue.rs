@@ -1,11 +1,11 @@
-//! What is about to happen: in the order of its time and, where that is the same, as it was asked for.
+//! The event queue, ordered by time and then by insertion order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Events stay in their places until they are due; only their times are moved about, for those are small.
+/// A priority queue of timed events. The events stay in a slab, so the heap moves only small keys.
 pub(crate) struct Queue<E> {
-    /// Time, number and place of each.
+    /// Time, sequence number and slab index of each event.
     order: BinaryHeap<Reverse<(u64, u64, usize)>>,
     places: Vec<Option<E>>,
     free: Vec<usize>,
@@ -13,7 +13,6 @@ pub(crate) struct Queue<E> {
 }
 
 impl<E> Queue<E> {
-    /// Nothing is to happen.
     pub(crate) fn new() -> Self {
         Self {
             order: BinaryHeap::new(),
@@ -23,7 +22,7 @@ impl<E> Queue<E> {
         }
     }
 
-    /// Something is to happen at a time.
+    /// Schedules `event` at `time`.
     pub(crate) fn put(&mut self, time: u64, event: E) {
         let place = self.free.pop().unwrap_or_else(|| {
             self.places.push(None);
@@ -34,7 +33,7 @@ impl<E> Queue<E> {
         self.order.push(Reverse((time, self.count, place)));
     }
 
-    /// What comes next and when, unless that is later.
+    /// Removes and returns the next event and its time, unless it is due after `until`.
     pub(crate) fn take_next(&mut self, until: u64) -> Option<(u64, E)> {
         loop {
             let Reverse((time, _, place)) = *self.order.peek()?;
@@ -43,14 +42,14 @@ impl<E> Queue<E> {
             }
             self.order.pop();
             self.free.push(place);
-            // Nothing is in it where it was taken out before.
+            // The slot is empty if `take_all` has already removed the event.
             if let Some(event) = self.places[place].take() {
                 return Some((time, event));
             }
         }
     }
 
-    /// Takes out all of a kind, in their order.
+    /// Removes and returns all matching events, in queue order.
     pub(crate) fn take_all(&mut self, is_wanted: impl Fn(&E) -> bool) -> Vec<E> {
         let keys = self.order.iter().map(|Reverse(key)| *key);
         let wanted = keys.filter(|(.., place)| self.places[*place].as_ref().is_some_and(&is_wanted));

@@ -1,5 +1,5 @@
-//! Whether a task that waits for a place could have one: counted anew from the tasks alone, without asking whoever
-//! decides, for those that ask for nothing but amounts.
+//! Checks that no pending task could be scheduled. Recomputes free capacity from the tasks, independently of
+//! the scheduler. Covers only tasks that need no more than resource reservations and constraints.
 
 use shoal_core::state::State;
 use shoal_proto::constraint::parse;
@@ -11,7 +11,7 @@ use shoal_proto::task::Task;
 use crate::world::World;
 
 impl World {
-    /// 23. At rest no task waits for a place that is there.
+    /// Checks invariant 23: in a settled cluster, no task is pending while a node can run it.
     pub(crate) fn check_waiting(&self) {
         let state = self.front();
         for task in state.tasks().filter(|task| waits(task)) {
@@ -61,7 +61,7 @@ fn fits(state: &State, node: &Node, task: &Task, template: &TaskTemplate) -> boo
         .filter(|task| !task.status.state.is_terminal());
     let reserved = open.filter_map(|task| state.template_of(task));
     let taken: u64 = reserved.map(|of| of.resources.reservations.memory_bytes).sum();
-    // Nothing in a simulation reserves anything else.
+    // The simulation reserves only memory.
     let needed = node.plan.reserved.memory_bytes + taken + template.resources.reservations.memory_bytes;
     may && takes_tasks
         && template.placement.constraints.iter().all(holds)

@@ -1,4 +1,4 @@
-//! Many seeds on all cores, and what they met in all.
+//! Runs seeds in parallel on all cores and sums their coverage.
 
 use std::any::Any;
 use std::num::NonZero;
@@ -14,16 +14,16 @@ use crate::trace::Story;
 /// A seed that failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// Which.
+    /// The seed that reproduces the failure.
     pub seed: u64,
-    /// What is wrong.
+    /// The failure message.
     pub what: String,
 }
 
-/// Runs one seed to its end.
+/// Runs one seed to completion.
 ///
 /// # Errors
-/// When something does not hold: what.
+/// Returns the failure if a check fails or the code under test panics.
 pub fn run(seed: u64, story: Story) -> Result<Ran, Failure> {
     let ran = catch_unwind(AssertUnwindSafe(|| chaos::run(seed, story)));
     ran.map_err(|panic| Failure {
@@ -32,10 +32,10 @@ pub fn run(seed: u64, story: Story) -> Result<Ran, Failure> {
     })
 }
 
-/// Runs a range of seeds, and adds up what they met.
+/// Runs a range of seeds and returns their combined coverage.
 ///
 /// # Errors
-/// When one fails: the others are left then.
+/// Returns a failure as soon as a seed fails. The remaining seeds are skipped.
 pub fn run_all(seeds: &Range<u64>) -> Result<Tally, Failure> {
     let next = AtomicU64::new(seeds.start);
     let share = || {
@@ -66,7 +66,7 @@ pub fn run_all(seeds: &Range<u64>) -> Result<Tally, Failure> {
     })
 }
 
-/// What a panic says.
+/// Extracts the message from a panic payload.
 fn words_of(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let text = text.or_else(|| panic.downcast_ref::<&str>().copied());

@@ -1,11 +1,11 @@
-//! Stories with a known end: what users were promised, each told once.
+//! Scripted simulations with a known outcome. Each tests one user-facing guarantee.
 
 use shoal_core::invariants::check_untouched;
 use shoal_core::service::revise;
 use shoal_proto::service::{Mode, ServiceSettings, ServiceSpec, TaskTemplate};
 use shoal_sim::{Story, World, run};
 
-/// A cluster at rest with a service of so many replicas.
+/// Returns a settled cluster that runs one service with `replicas` replicas.
 fn at_rest(seed: u64, hosts: usize, replicas: u64) -> World {
     let mut world = World::calm(seed, hosts);
     create_web(&mut world, replicas);
@@ -46,7 +46,8 @@ fn one_seed_twice_is_one_story() {
 #[test]
 fn a_deployment_to_an_idle_cluster_is_even() {
     for seed in 0..5 {
-        // With one for each host none would be chosen by what it was given in the same step.
+        // Use two replicas per host. With one, no choice would depend on the placements made earlier in the
+        // same step.
         let world = at_rest(seed, 6, 12);
         let running = world.all_running();
         let hosts: Vec<usize> = running.keys().map(|(host, _)| *host).collect();
@@ -126,7 +127,7 @@ fn a_cluster_that_is_restored_from_before_a_service_stops_nothing_of_it() {
         assert_eq!(running.len(), 6, "seed {seed}");
         world.restore(saved);
         world.run_for(120_000);
-        // In their next sessions the agents ask again.
+        // Force new sessions, in which the agents report their unknown containers again.
         (0..3).for_each(|manager| world.manager_down(manager));
         world.run_for(120_000);
         assert_eq!(world.all_running(), running, "seed {seed}");

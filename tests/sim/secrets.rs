@@ -1,5 +1,7 @@
-//! Invariant 32: the bytes of a secret are on a node only while a task there needs them. The leader's answer and the
-//! agent's sweep are the real ones; what they lead to is judged here by the log and the Engine.
+//! Invariant 32: a secret's content is on a node only while a task there needs it.
+//!
+//! The leader's access check and the agent's cleanup are the production code. This module verifies their
+//! effects against the log and the Engine.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +13,16 @@ use shoal_proto::id::{TaskId, VersionId};
 use crate::tally::Met;
 use crate::world::{Event, World};
 
-/// How long bytes may outlast their task, on a host where everything works.
+/// Maximum time that a secret may outlive its task on a healthy host.
 const LINGER_MS: u64 = 10_000;
 
-/// Tasks whose secrets lie in a host's memory, and since when each was seen to be over.
+/// Tasks that have secrets in a host's memory, each with the time at which it was first observed to be
+/// terminal.
 pub(crate) type Files = BTreeMap<TaskId, Option<u64>>;
 
 impl World {
-    /// Brings the secrets of a task to its host; or what becomes of its preparation without them.
+    /// Fetches a task's secrets to its host. If they are unavailable, returns the outcome that defers the
+    /// preparation.
     pub(crate) fn fetch_secrets(&mut self, agent: usize, task: TaskId) -> Result<(), Outcome> {
         let one = &self.agents[agent];
         let assigned = one.local.assignments.tasks.get(&task);
@@ -40,7 +44,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether the leader hands a host these bytes; the run fails where no task there has a use for them.
+    /// Returns whether the leader serves this secret version to the host. Fails the run if it does and no
+    /// task there uses it.
     fn is_given(&self, agent: usize, version: VersionId) -> bool {
         let node = self.agents[agent].node;
         let Some(state) = self
@@ -63,7 +68,8 @@ impl World {
         true
     }
 
-    /// An agent takes away what it thinks nobody needs.
+    /// Deletes the secrets that the agent considers unused. Fails the run if a running task loses its
+    /// secrets.
     pub(crate) fn sweep_secrets(&mut self, agent: usize) {
         let one = &mut self.agents[agent];
         if one.files.is_empty() {
@@ -84,7 +90,8 @@ impl World {
         }
     }
 
-    /// Any host asks for any secret, as one would that was broken into; and no host has kept one for too long.
+    /// Requests a random secret from a random host, as a compromised node might. Also checks that no host has
+    /// kept a secret for too long, and schedules the next check.
     pub(crate) fn look_for_secrets(&mut self) {
         let versions = self.front().secrets().flat_map(|secret| &secret.versions);
         let versions: Vec<VersionId> = versions.map(|version| version.id).collect();

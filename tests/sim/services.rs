@@ -1,5 +1,5 @@
-//! The services that operators keep: of every mode, most with something of their own that makes them hard to keep. What
-//! is not said of one is left to chance.
+//! The services of the simulated workload. They cover every mode, and most add a feature that complicates
+//! scheduling or updates. All other settings are random.
 
 use std::collections::BTreeMap;
 
@@ -16,16 +16,16 @@ use shoal_proto::update::{FailureAction, UpdateOrder, UpdatePolicy};
 
 use crate::world::World;
 
-/// An image whose process fails soon after its start.
+/// An image that crashes shortly after it starts.
 pub(crate) const BAD_IMAGE: &str = "bad:1";
-/// An image whose process does its work, mostly, and ends.
+/// An image that runs for a few seconds and usually exits successfully.
 pub(crate) const JOB_IMAGE: &str = "job:1";
-/// What every node has.
+/// The images that every node has.
 pub(crate) const IMAGES: [&str; 4] = ["web:1", "web:2", BAD_IMAGE, JOB_IMAGE];
-/// What is to run on and on, or tries to.
+/// The images used by services that are not jobs.
 pub(crate) const SERVICE_IMAGES: [&str; 3] = ["web:1", "web:2", BAD_IMAGE];
 
-/// A service that is there from the beginning, and comes again when it was removed.
+/// A service that operators create at the start, and recreate whenever it is removed.
 struct Kept {
     name: &'static str,
     mode: Mode,
@@ -50,7 +50,7 @@ static SERVICES: [Kept; 15] = [
     kept("sweep", Mode::GlobalJob, |_| {}),
 ];
 
-/// Those of the stack. The last is not in every file.
+/// The services of the stack. The last is omitted from some deploys.
 static STACKED: [Kept; 3] = [
     kept("shop_db", replicated(1), stops_first),
     kept("shop_web", replicated(2), |spec| comes_after(spec, "shop_db")),
@@ -169,7 +169,7 @@ fn health_check() -> HealthCheck {
 }
 
 impl World {
-    /// The first service that is kept and not there, as somebody writes it anew.
+    /// Returns a new random spec for the first workload service that does not exist.
     pub(crate) fn missing_service(&mut self) -> Option<ServiceSpec> {
         let state = self.leader_state()?;
         let missing = SERVICES
@@ -178,7 +178,7 @@ impl World {
         missing.map(|kept| self.written(kept))
     }
 
-    /// The services of the stack, as one of its files has them.
+    /// Returns random service specs for one deploy of the stack.
     pub(crate) fn stack_services(&mut self) -> Vec<ServiceSpec> {
         let many = STACKED.len() - usize::from(self.chance(50));
         let written = |kept| {
@@ -232,7 +232,7 @@ impl World {
         }
     }
 
-    /// Rules of an update as people write them.
+    /// Returns a random, realistic update policy.
     pub(crate) fn any_policy(&mut self) -> UpdatePolicy {
         let actions = [
             FailureAction::Pause,

@@ -1,41 +1,41 @@
-//! How large a run is and how long it takes: the numbers that are tuned, in one place.
+//! Tuning parameters for the size and duration of a run.
 
-/// Seeds of one run of `cargo sim`, where nobody says otherwise: two cores run them in less than four minutes. With these
-/// all there is to meet must be met.
+/// Default number of seeds for `cargo sim`, which takes under four minutes on two cores. A run of at least
+/// this many seeds must hit every coverage point.
 pub const SEEDS: u64 = 1_000;
 
-/// Managers.
 pub(crate) const MANAGERS: usize = 3;
 
-/// Hosts with an agent. One that was removed is replaced.
+/// Number of hosts with an agent. A removed node is replaced.
 pub(crate) const NODES: usize = 12;
 
-/// Where the hosts are, in turn.
+/// The zones, assigned to hosts round-robin.
 pub(crate) const ZONES: [&str; 3] = ["a", "b", "c"];
 
-/// How long things break, and operators do what they do.
+/// Duration of the fault phase, during which operators are also active.
 pub(crate) const FAULTS_MS: u64 = 30 * 60_000;
 
-/// How many things break in that time, beside messages: those do by themselves.
+/// Number of faults scheduled in the fault phase. Message faults are injected separately.
 pub(crate) const FAULTS: usize = 40;
 
-/// Calls of one storm, all planned on one state.
+/// Number of requests in a storm, all planned on the same state.
 pub(crate) const STORM_CALLS: usize = 200;
 
-/// Least and longest time between two things that operators do.
+/// Minimum and maximum interval between operator actions.
 pub(crate) const OPERATOR_MS: (u64, u64) = (5_000, 45_000);
 
-/// The same between two things that they do to the stack.
+/// Minimum and maximum interval between operator actions on the stack.
 pub(crate) const RELEASE_MS: (u64, u64) = (5_000, 300_000);
 
-/// Of a hundred seeds so many have a stack beside their services: it makes one a third dearer.
+/// Percentage of seeds that also deploy a stack, which makes a seed about a third slower.
 pub(crate) const STACK_PERCENT: u64 = 40;
 
-/// Events that a manager keeps for those who watch: so few that one who was away finds them gone.
+/// Number of events that a manager retains for watchers. It is small so that a disconnected watcher has to
+/// resync.
 pub(crate) const WATCH_EVENTS: usize = 300;
 
-/// Time in which nothing is written by a cluster at rest.
+/// Time without a log entry after which the cluster counts as idle.
 pub(crate) const REST_MS: u64 = 60_000;
 
-/// By when it must have come to that, once everything is mended.
+/// Deadline for the cluster to settle after all faults are healed.
 pub(crate) const SETTLE_MS: u64 = 15 * 60_000;

@@ -1,5 +1,6 @@
-//! A stack that is deployed again and again, well or badly, while other operators meddle with its services. Whoever leads
-//! drives each deployment to the outcome that its policy asks for, and is often lost on the way.
+//! The stack workload. A stack is deployed repeatedly, sometimes with a broken image, while other operators
+//! change its services. Each deploy must reach the outcome that its failure policy specifies, despite
+//! frequent leader changes.
 
 use std::collections::BTreeMap;
 
@@ -27,11 +28,11 @@ use crate::tally::Met;
 use crate::world::{Event, Faults, World};
 
 const STACK: &str = "shop";
-/// Of the service that is not in every file.
+/// The network of the service that is omitted from some deploys.
 const NETWORK: &str = "shop_net";
 
 impl World {
-    /// An operator does something to the stack, and will again.
+    /// Deploys, rolls back or removes the stack, and schedules the next action.
     pub(crate) fn release(&mut self) {
         if self.faults == Faults::Off {
             return;
@@ -97,7 +98,7 @@ impl World {
         }
     }
 
-    /// The leader looks at the stacks, beside its steps.
+    /// Runs the leader's periodic check of stack outcomes, which is independent of its reconcile steps.
     pub(crate) fn follow_stacks(&mut self) {
         let next = self.between(1, 3_000);
         self.after(next, Event::FollowStacks);
@@ -115,7 +116,7 @@ impl World {
                 ..Cause::default()
             };
             self.propose(Proposal::new(now, cause, vec![group]), Origin::Operator);
-            // Somebody tidies up at the worst moment: the way back may need it.
+            // Try to delete the network at the worst moment, when a rollback may need it.
             let network = self.front().network_named(NETWORK).map(|network| network.id);
             if let Some(network) = network.filter(|_| self.mishap(20)) {
                 self.remove_unused(&ObjectKey::Network(network));
@@ -123,8 +124,8 @@ impl World {
         }
     }
 
-    /// Invariant 26, of a whole stack: a failure leads to what was declared, and all services go back at once to the last
-    /// revision that was good.
+    /// Checks invariant 26 for stacks: a failed deploy follows its failure policy, and a rollback reverts all
+    /// services to the last good revision at once.
     pub(crate) fn check_stacks(&mut self, proposal: &Proposal, applied: &Applied) {
         let by_itself = proposal.request.is_none();
         for event in applied.events.iter().filter(|_| by_itself) {
@@ -139,7 +140,8 @@ impl World {
         }
     }
 
-    /// At rest a removed stack is gone, and a deployment has an outcome unless one of its services still waits.
+    /// Checks that, in a settled cluster, a removed stack is deleted and every deploy has an outcome unless
+    /// one of its services is still pending.
     pub(crate) fn check_stacks_settled(&self) {
         let state = self.front();
         for stack in state.stacks() {
@@ -156,7 +158,7 @@ impl World {
     }
 }
 
-/// What a leader did to a stack, or what is wrong with that.
+/// Classifies a change that the leader made to a stack, or returns why it is invalid.
 fn judge(state: &State, old: &Stack, new: &Stack) -> Result<Met, &'static str> {
     let (was, is) = (newest(old), newest(new));
     let good = old
@@ -185,7 +187,8 @@ fn judge(state: &State, old: &Stack, new: &Stack) -> Result<Met, &'static str> {
     }
 }
 
-/// Whether the stack has the services of a revision and no others, each with the container of then.
+/// Returns whether the stack has exactly the services of `revision`, each with that revision's container
+/// spec.
 fn wants(state: &State, stack: &Stack, revision: &StackRevision) -> bool {
     let container = |id: RevisionId| state.revision(id).map(|revision| &revision.template.container);
     let live = live_services(state, stack.id);

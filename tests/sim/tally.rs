@@ -1,6 +1,8 @@
-//! How often each fault and each branch of what decides was met over all seeds: a simulation that never takes a branch
-//! proves nothing about it. Counts only. Whoever gives a reason, a state or an action another variant is asked here how
-//! it is counted: the matches leave none out.
+//! Coverage counters for faults and decision branches. The simulation proves nothing about a branch that it
+//! never takes.
+//!
+//! The matches in this file are exhaustive on purpose: adding a reason, state or action forces a decision on
+//! how to count it.
 
 use shoal_core::dispatcher::report::Verdict;
 use shoal_core::orchestrator::crash_loop;
@@ -17,7 +19,7 @@ use shoal_proto::update::{Approval, Direction, FailureAction, Rollout, RolloutSt
 use crate::listed::listed;
 
 listed! {
-    /// What can be met. None of it may stay at zero over all seeds.
+    /// A fault or decision branch that a full run must hit at least once.
     Met {
         LeaderLost = "fault: leader lost",
         LeaderUnaware = "fault: leader lost and not aware",
@@ -130,10 +132,10 @@ listed! {
     }
 }
 
-/// Counts of all that can be met.
+/// Hit counts of all coverage points.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tally {
-    /// In the order of the list above.
+    /// Indexed by coverage point.
     counts: Vec<u64>,
 }
 
@@ -146,24 +148,24 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// It happened once more.
+    /// Records one hit.
     pub(crate) fn count(&mut self, what: Met) {
         self.count_many(what, 1);
     }
 
-    /// It happened so many times more.
+    /// Records `times` hits.
     pub(crate) fn count_many(&mut self, what: Met, times: u64) {
         self.counts[what as usize] += times;
     }
 
-    /// Adds what another run met.
+    /// Adds the counts of another run.
     pub(crate) fn add(&mut self, other: &Self) {
         for (count, more) in self.counts.iter_mut().zip(&other.counts) {
             *count += more;
         }
     }
 
-    /// What was never met, and should have been.
+    /// Returns the descriptions of the points that were never hit.
     #[must_use]
     pub fn missing(&self) -> Vec<&'static str> {
         let all = Met::ALL.iter().zip(&self.counts);
@@ -171,7 +173,7 @@ impl Tally {
         never.map(|(what, _)| what.words()).collect()
     }
 
-    /// One line each.
+    /// Formats the counts as a table with one line per point.
     #[must_use]
     pub fn table(&self) -> String {
         let lines = self.lines().map(|(what, times)| format!("{times:>9}  {what}"));
@@ -183,7 +185,7 @@ impl Tally {
         words.zip(self.counts.iter().copied())
     }
 
-    /// What an agent was told of containers it did not know.
+    /// Counts the leader's decisions on unknown containers.
     pub(crate) fn verdicts(&mut self, verdicts: &[(TaskId, Verdict)]) {
         for (_, verdict) in verdicts {
             self.count(match verdict {
@@ -193,7 +195,7 @@ impl Tally {
         }
     }
 
-    /// What an entry of the log did.
+    /// Counts the effects of a log entry.
     pub(crate) fn entry(&mut self, applied: &Applied) {
         let refused = applied.results.iter().filter(|result| result.is_err()).count();
         self.count_many(Met::GroupRefused, refused as u64);
@@ -280,7 +282,7 @@ impl Tally {
     }
 }
 
-/// What became of a node.
+/// Classifies a change of node state.
 fn node(before: NodeState, after: NodeState) -> Option<Met> {
     match after {
         NodeState::Ready if before == NodeState::Unknown => None,
@@ -291,7 +293,7 @@ fn node(before: NodeState, after: NodeState) -> Option<Met> {
     }
 }
 
-/// What became of a job.
+/// Classifies a change of job status.
 fn job(before: &JobStatus, after: &JobStatus) -> Option<Met> {
     if before.iteration != after.iteration {
         return Some(Met::JobAnew);
@@ -304,7 +306,7 @@ fn job(before: &JobStatus, after: &JobStatus) -> Option<Met> {
     }
 }
 
-/// What took the place of a rollout, or what became of its approval.
+/// Classifies the replacement of a rollout by another, or a change of its approval.
 fn follows(before: &Rollout, after: &Rollout) -> Option<Met> {
     if before.to != after.to {
         return match (before.direction, after.direction) {
@@ -323,7 +325,7 @@ fn follows(before: &Rollout, after: &Rollout) -> Option<Met> {
     }
 }
 
-/// Where a rollout stands.
+/// Classifies a rollout by direction and state.
 fn stands(rollout: &Rollout) -> Met {
     match (rollout.direction, rollout.state) {
         (Direction::Update, RolloutState::Running) => Met::UpdateRuns,
@@ -335,7 +337,7 @@ fn stands(rollout: &Rollout) -> Met {
     }
 }
 
-/// What was done about failures, where a rollout has just come to where it stands for them.
+/// Returns the failure action that a rollout's new state reflects, if any.
 fn failures(rollout: &Rollout) -> Option<FailureAction> {
     let too_many = matches!(rollout.reason, Some(Reason::TooManyFailures { .. }));
     match rollout.state {
@@ -363,7 +365,8 @@ fn is_late(rollout: &Rollout) -> bool {
     )
 }
 
-/// Why a task waits. What is not counted does not come about in so small a cluster, or says why it stops.
+/// Classifies the reason why a task is pending. The uncounted reasons are stop reasons, or do not occur in a
+/// cluster this small.
 fn waits(reason: &Reason) -> Option<Met> {
     match reason {
         Reason::NoSuitableNode(_) => Some(Met::WaitsForNode),
@@ -393,7 +396,8 @@ fn waits(reason: &Reason) -> Option<Met> {
     }
 }
 
-/// Why a task was told to stop. What is not counted says why one waits.
+/// Classifies the reason why a task was stopped. The uncounted reasons apply to pending tasks or do not occur
+/// here.
 fn stops(reason: &Reason) -> Option<Met> {
     match reason {
         Reason::TaskEnded { .. } => Some(Met::AfterEnd),

@@ -1,4 +1,5 @@
-//! What happened, as a hash, and in words where somebody reads them: two runs of one seed must tell the same story.
+//! The trace of a run: a hash of all events, and optionally a text log. Two runs of one seed must have the
+//! same hash.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -6,21 +7,22 @@ use std::mem::discriminant;
 
 use shoal_proto::digest::Digest;
 
-/// Lines that are kept to be shown.
+/// Number of lines kept for printing after a failure.
 const LINES_MAX: usize = 100;
 
-/// Who reads the story of a run. Words cost more than all the rest, so most runs have none.
+/// How a run's text log is handled. Formatting it costs more than the rest of the simulation, so most runs
+/// disable it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Story {
-    /// Nobody: only its hash is made.
+    /// Only the hash is computed.
     Untold,
-    /// Its last lines are shown when the run fails.
+    /// The last lines are buffered, and printed if the run fails.
     Kept,
-    /// Every line is shown as it happens.
+    /// Every line is printed immediately.
     Told,
 }
 
-/// The story of a run.
+/// The hash and the buffered log lines of a run.
 #[derive(Debug)]
 pub(crate) struct Trace {
     story: Story,
@@ -28,7 +30,7 @@ pub(crate) struct Trace {
     last: VecDeque<String>,
 }
 
-/// Numbers folded into one. Events are many, and nobody means to make two stories look alike.
+/// A fast, non-cryptographic hasher. Events are numerous, and collisions need not be resisted.
 #[derive(Debug, Default)]
 struct Fold(u64);
 
@@ -54,7 +56,6 @@ impl Hasher for Fold {
 }
 
 impl Trace {
-    /// Nothing has happened yet.
     pub(crate) fn new(story: Story) -> Self {
         Self {
             story,
@@ -63,27 +64,26 @@ impl Trace {
         }
     }
 
-    /// Who reads it.
     pub(crate) fn story(&self) -> Story {
         self.story
     }
 
-    /// Something of this kind happened at a time.
+    /// Adds an event's time and variant to the hash.
     pub(crate) fn event<E>(&mut self, now: u64, event: &E) {
         (now, discriminant(event)).hash(&mut self.hash);
     }
 
-    /// An entry led to this trail: all that is written is in it.
+    /// Adds the state checksum after a log entry to the hash. The checksum covers all committed changes.
     pub(crate) fn entry(&mut self, trail: Digest) {
         trail.hash(&mut self.hash);
     }
 
-    /// Equal for equal stories.
+    /// Returns the hash, which is equal for identical runs.
     pub(crate) fn hash(&self) -> u64 {
         self.hash.finish()
     }
 
-    /// Says what happened so many milliseconds after the beginning.
+    /// Logs a line at `at_ms` milliseconds into the run.
     pub(crate) fn line(&mut self, at_ms: u64, what: &str) {
         let line = format!("{:>5}.{:03} {what}", at_ms / 1_000, at_ms % 1_000);
         match self.story {
@@ -99,7 +99,7 @@ impl Trace {
     }
 }
 
-/// Whatever fails, what led there is shown.
+/// Prints the buffered lines on any panic.
 impl Drop for Trace {
     fn drop(&mut self) {
         if std::thread::panicking() {

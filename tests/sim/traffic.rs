@@ -1,5 +1,5 @@
-//! What agents really know of who gets connections: no task is told to stop while one of them would send to it, unless
-//! that one was waited for long enough.
+//! Checks connection draining against the agents' actual routing state. No task may be stopped while an agent
+//! would still route to it, unless the wait for that agent's acknowledgement has timed out.
 
 use shoal_core::dispatcher::view::{sends_to, takes_connections};
 use shoal_core::state::State;
@@ -13,7 +13,8 @@ use crate::tally::Met;
 use crate::world::World;
 
 impl World {
-    /// 35. Judged on what the leader saw and decided, and on what the agents know at that moment.
+    /// Checks invariant 35 for one step, using the state that the leader read, the state that it decided on,
+    /// and the agents' current network views.
     pub(crate) fn check_traffic(&mut self, saw: &State, decided: &State, now: Timestamp) {
         for (before, after) in decided.tasks_since(saw) {
             let Some((before, after)) = before.zip(after) else {
@@ -21,7 +22,7 @@ impl World {
             };
             let told = before.plan.desired.wants_to_run() && !after.plan.desired.wants_to_run();
             let removed = after.plan.stop_reason.as_deref() == Some(&Reason::ServiceRemoved);
-            // One that fails its health check has no answers that would be worth waiting for.
+            // An unhealthy task has no responses worth waiting for.
             let serves = !before.status.state.is_terminal() && before.status.healthy != Some(false);
             if told && !removed && serves && is_served_by_others(decided, after) {
                 self.check_senders(saw, before, now);
@@ -63,7 +64,7 @@ impl World {
     }
 }
 
-/// Whether a task that is told to stop had an address, and others of its service go on.
+/// Returns whether `task` has an address and another task of its service accepts connections on a ready node.
 fn is_served_by_others(state: &State, task: &Task) -> bool {
     let answers = |other: &Task| {
         let node = other.plan.node.and_then(|node| state.node(node));

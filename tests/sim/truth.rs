@@ -1,6 +1,8 @@
-//! What really became of the containers, which the cluster only hears of. A task may be said to run only when its
-//! container was started and, where it has a check, is healthy; and its end may be called its own fault only when
-//! its process ended by itself or something it asked for was refused.
+//! The actual history of the containers, against which reported task statuses are checked.
+//!
+//! A task may be reported as running only after its container has started, passed its health check and run
+//! its post-start hooks. A failure may be attributed to the task only if its process exited, its health check
+//! failed, or the Engine rejected one of its operations.
 
 use std::collections::BTreeSet;
 
@@ -11,18 +13,18 @@ use shoal_proto::task::{Fault, Task, TaskState};
 
 use crate::world::World;
 
-/// What happened, task by task.
+/// The tasks that have reached each point in their container's lifecycle.
 #[derive(Debug, Default)]
 pub(crate) struct Truth {
     started: BTreeSet<TaskId>,
-    /// Their hooks after the start have run.
+    /// Tasks that have completed their post-start hooks.
     hooked: BTreeSet<TaskId>,
     healthy: BTreeSet<TaskId>,
     at_fault: BTreeSet<TaskId>,
 }
 
 impl Truth {
-    /// A job was carried out by an Engine.
+    /// Records the outcome of an Engine operation.
     pub(crate) fn performed(&mut self, action: &Action, outcome: &Outcome) {
         match (action, outcome) {
             (Action::Start(task, _), Outcome::Done) => drop(self.started.insert(*task)),
@@ -37,19 +39,19 @@ impl Truth {
         }
     }
 
-    /// A container passed its check.
+    /// Records a passed health check.
     pub(crate) fn passed(&mut self, task: TaskId) {
         self.healthy.insert(task);
     }
 
-    /// A container's process ended by itself, or its check failed.
+    /// Records that a container exited by itself or failed its health check.
     pub(crate) fn failed(&mut self, task: TaskId) {
         self.at_fault.insert(task);
     }
 }
 
 impl World {
-    /// What an entry says of tasks is true of their containers.
+    /// Checks the task status changes of an entry against the containers' actual history.
     pub(crate) fn check_truth(&self, applied: &Applied) {
         for event in &applied.events {
             if let (Some(Object::Task(before)), Some(Object::Task(after))) = (event.before(), event.after()) {

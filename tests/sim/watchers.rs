@@ -1,5 +1,5 @@
-//! Invariant 6: clients follow the cluster by its events, at whichever manager they reach, and are away now and then.
-//! What they put together of events alone must be what that manager holds.
+//! Invariant 6: the state that a watch client builds from events alone must equal the state of the manager
+//! that it polls. The simulated clients poll random managers, and sometimes disconnect for a long time.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use shoal_proto::object::Kind;
 use crate::tally::Met;
 use crate::world::{Event, World};
 
-/// One client.
+/// A watch client and its copy of the watched objects.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     interest: Interest,
@@ -36,7 +36,8 @@ impl Watcher {
         }
     }
 
-    /// Each event must begin where the one before ended: one that is lost, repeated or out of order does not.
+    /// Applies an event. Fails unless its previous value matches the local copy, which detects lost,
+    /// duplicated and reordered events.
     fn hear(&mut self, index: u64, event: &Changed) -> Result<(), String> {
         let (key, concerns) = (event.key(), |object: &&Object| {
             self.interest.covers_object(object)
@@ -56,7 +57,7 @@ impl Watcher {
 }
 
 impl World {
-    /// One client watches all nodes and services, another the tasks of one node.
+    /// Starts two watchers: one for all nodes and services, and one for the tasks of a single node.
     pub(crate) fn begin_watching(&mut self) {
         let of_all = Interest {
             kinds: [Kind::Node, Kind::Service].into(),
@@ -73,7 +74,7 @@ impl World {
         }
     }
 
-    /// A client asks any manager what is new, and will again.
+    /// Polls a random manager for new events, and schedules the next poll.
     pub(crate) fn watch(&mut self, mut watcher: Box<Watcher>) {
         let up: Vec<usize> = (0..self.managers.len())
             .filter(|at| self.managers[*at].up)

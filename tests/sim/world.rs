@@ -1,4 +1,5 @@
-//! Time, chance, and what is about to happen: a queue of events in the order of their time.
+//! The simulation's state and event loop: simulated time, the seeded random generator and the queue of
+//! pending events.
 
 use std::collections::BTreeMap;
 use std::panic::resume_unwind;
@@ -22,61 +23,61 @@ use crate::tally::Tally;
 use crate::trace::{Story, Trace};
 use crate::watchers::Watcher;
 
-/// When every run begins.
+/// Unix time at which every run starts.
 pub(crate) const EPOCH_MS: u64 = 1_700_000_000_000;
 
-/// Something about to happen.
+/// A scheduled event.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// A proposal of this term is accepted by the log.
+    /// A proposal of this term commits.
     Commit(u64, Box<Entry>),
-    /// A manager is told of the log up to an index.
+    /// A manager receives the log up to this index.
     Deliver(usize, u64),
-    /// The leader of this term looks at the state.
+    /// The leader of this term runs a reconcile step.
     Step(u64),
     /// The leader of this term is lost.
     LeaderLost(u64),
-    /// The managers choose a leader.
+    /// The managers elect a leader.
     Elect,
-    /// A leader that was lost in this term notices it.
+    /// The stale leader of this term steps down.
     FormerAware(u64),
-    /// A manager comes back.
+    /// A crashed manager restarts.
     ManagerUp(usize),
-    /// Something reaches the leader of a term from an agent.
+    /// The leader of this term receives a message from this agent.
     Up(u64, usize, Up),
-    /// Something reaches an agent in the life it was sent to.
+    /// An agent receives a message that was sent on this connection.
     Down(usize, u64, Down),
-    /// Something on a node, in a life of its agent.
+    /// An event on a host, scheduled for this generation of its agent.
     Agent(usize, u64, AgentEvent),
-    /// Something breaks.
+    /// A fault is injected.
     Fault(Fault),
-    /// An operator does something.
+    /// An operator performs a random action.
     Operator,
-    /// An operator does something to the stack.
+    /// An operator deploys, rolls back or removes the stack.
     Release,
-    /// Whoever leads looks at the stacks.
+    /// The leader checks the outcomes of stack deploys.
     FollowStacks,
-    /// A client asks what is new.
+    /// A watch client polls for events.
     Watch(Box<Watcher>),
-    /// Somebody looks where secrets are, and who could have them.
+    /// The periodic check of secret access and cleanup runs.
     LookForSecrets,
-    /// Operators look for what is missing.
+    /// An operator replaces a missing node or service.
     Restock,
-    /// An operator says something to an update that is under way.
+    /// An operator pauses, resumes, continues or aborts a rollout.
     Steer,
-    /// Images can be pulled that could not be before.
+    /// The late images are published.
     Published,
-    /// An operator takes a drain back.
+    /// An operator reactivates a drained node.
     DrainTakenBack(NodeId),
-    /// An agent's link is mended.
+    /// A host's network link is restored.
     Mend(usize),
-    /// A host comes back.
+    /// A host powers on and its agent starts.
     PowerOn(usize),
-    /// An Engine speaks again.
+    /// An unresponsive Engine recovers.
     EngineSpeaks(usize),
 }
 
-/// A whole cluster, its time, its chance, and what is about to happen to it.
+/// A simulated cluster with its clock, random generator and event queue.
 pub struct World {
     pub(crate) now: u64,
     pub(crate) rng: StdRng,
@@ -86,34 +87,32 @@ pub struct World {
     pub(crate) log: Log,
     pub(crate) managers: Vec<Manager>,
     pub(crate) lead: Option<Lead>,
-    /// One that is lost and does not know.
+    /// A partitioned leader that has not stepped down yet.
     pub(crate) former: Option<Lead>,
     pub(crate) term: u64,
     pub(crate) agents: Vec<Agent>,
     pub(crate) oracle: Oracle,
     pub(crate) tally: Tally,
     pub(crate) faults: Faults,
-    /// Whether the leader is lost with its next proposal on the way.
+    /// Whether to lose the leader while its next proposal is in flight.
     pub(crate) leader_doomed: bool,
-    /// What does not work at the moment, and until when.
+    /// The transient failures and the time at which each ends.
     pub(crate) ails: BTreeMap<Ailment, u64>,
-    /// How many images were asked for before they were published.
+    /// Number of images that were deployed before they were published.
     pub(crate) late_images: u64,
-    /// When the last entry was accepted.
+    /// Time of the last commit.
     pub(crate) written_at: u64,
 }
 
-/// Whether anything still breaks.
+/// Whether random faults and operator actions are enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Faults {
-    /// Chance breaks what it can.
     On,
-    /// Everything works.
     Off,
 }
 
 impl World {
-    /// An empty world with so many managers.
+    /// Creates a world with `managers` managers and no cluster.
     pub(crate) fn new(seed: u64, managers: usize, story: Story) -> Self {
         Self {
             now: EPOCH_MS,
@@ -137,22 +136,22 @@ impl World {
         }
     }
 
-    /// A number from `low` to `high`, both included.
+    /// Returns a random number in `low..=high`.
     pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         self.rng.random_range(low..=high)
     }
 
-    /// Happens so many times in a hundred, while things break at all.
+    /// Returns `true` with probability `percent` while faults are enabled, and `false` otherwise.
     pub(crate) fn mishap(&mut self, percent: u64) -> bool {
         self.faults == Faults::On && self.between(1, 100) <= percent
     }
 
-    /// Happens so many times in a hundred.
+    /// Returns `true` with probability `percent`.
     pub(crate) fn chance(&mut self, percent: u64) -> bool {
         self.between(1, 100) <= percent
     }
 
-    /// Any of these.
+    /// Returns a random element, or `None` if the slice is empty.
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> Option<T> {
         if from.is_empty() {
             return None;
@@ -161,35 +160,35 @@ impl World {
         from.get(usize::try_from(at).expect("an index fits")).copied()
     }
 
-    /// Lets something happen in so many milliseconds.
+    /// Schedules `event` after a delay.
     pub(crate) fn after(&mut self, delay_ms: u64, event: Event) {
         self.at(self.now + delay_ms, event);
     }
 
-    /// Lets something happen at a time, not before now.
+    /// Schedules `event` at `time`, or immediately if that is in the past.
     pub(crate) fn at(&mut self, time: u64, event: Event) {
         self.queue.put(time.max(self.now), event);
     }
 
-    /// The present, as hosts read it.
+    /// Returns the simulated time, without any clock offset.
     pub(crate) fn clock(&self) -> Timestamp {
         Timestamp::from_ms(self.now)
     }
 
-    /// Says what happened, where somebody reads it.
+    /// Adds a line to the trace. The closure is not called if tracing is off.
     pub(crate) fn tell(&mut self, what: impl FnOnce() -> String) {
         if self.trace.story() != Story::Untold {
             self.trace.line(self.now - EPOCH_MS, &what());
         }
     }
 
-    /// What the log says so far: the state of whoever is furthest.
+    /// Returns the state after the last committed entry.
     #[must_use]
     pub fn front(&self) -> &State {
         &self.log.front
     }
 
-    /// Takes what a leader proposed out of the queue, in the order of its time.
+    /// Removes the pending proposals of `term` from the queue, and returns them in commit order.
     pub(crate) fn take_commits(&mut self, term: u64) -> Vec<Entry> {
         let is_its = |event: &Event| matches!(event, Event::Commit(of, _) if *of == term);
         let taken = self.queue.take_all(is_its).into_iter();
@@ -201,7 +200,7 @@ impl World {
             .collect()
     }
 
-    /// Lets everything happen that is due within so many milliseconds.
+    /// Advances time by `duration_ms`, handling all events that become due.
     pub fn run_for(&mut self, duration_ms: u64) {
         let until = self.now + duration_ms;
         while let Some((time, event)) = self.queue.take_next(until) {
@@ -244,8 +243,8 @@ impl World {
         }
     }
 
-    /// Stops the run with what is wrong. Where nobody reads the story, it does so without a word: the seed is run again
-    /// for somebody who does.
+    /// Aborts the run with a message. With tracing off it unwinds without printing, because the caller reruns
+    /// the seed with tracing on.
     pub(crate) fn fail(&self, what: &str) -> ! {
         if self.trace.story() == Story::Untold {
             resume_unwind(Box::new(what.to_owned()));

@@ -1,5 +1,8 @@
-//! A cluster on a bed, made as an operator makes one: packages installed, `init`, `join` with tokens. Asks the
-//! Engines what really runs, and `shoal` what the cluster says. Assumes nothing about the programs' insides.
+//! A Shoal cluster on a test bed, set up as an operator would: install the package, `init`, and `join` with
+//! tokens.
+//!
+//! The helpers are black-box. They query the Engines for the containers that actually run, and the `shoal`
+//! CLI for the state that the cluster reports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,40 +12,40 @@ use serde_json::Value;
 use crate::bed::{Bed, BedError, Host, Options, Output, Result, image, package, wait_for};
 use crate::guide;
 
-/// Where a manager listens.
+/// The managers' cluster port.
 pub const PORT: u16 = 4600;
 const FORM_WITHIN: Duration = Duration::from_secs(120);
 
-/// A container of a service, as an Engine tells it.
+/// A running container of a service, as reported by its Engine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Running {
     /// The host's number.
     pub host: usize,
     /// The container's id.
     pub container: String,
-    /// When it started: the same value means that it was not restarted.
+    /// The start time. An unchanged value means that the container was not restarted.
     pub started_at: String,
     /// The image's tag.
     pub image: String,
 }
 
-/// A formed cluster. It goes with its value.
+/// A running cluster. Dropping it deletes its bed.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The hosts.
+    /// The bed that the cluster runs on.
     pub bed: Bed,
     managers: usize,
 }
 
 impl Cluster {
-    /// A bed of `hosts` hosts, the first `managers` of them managers, all of them with an agent.
+    /// Creates a cluster of `hosts` hosts. All run an agent, and the first `managers` also run a manager.
     pub fn new(hosts: usize, managers: usize) -> Result<Self> {
         let bed = Bed::new(hosts)?;
         image::load(bed.hosts())?;
         Self::form(bed, managers)
     }
 
-    /// Like [`Cluster::new`], for a test that generates load. Fewer hosts run beside it.
+    /// Like [`Cluster::new`], for a test that generates load. Fewer other hosts run at the same time.
     pub fn under_load(hosts: usize, managers: usize) -> Result<Self> {
         let bed = Bed::with(hosts, &Options::under_load())?;
         image::load(bed.hosts())?;
@@ -69,7 +72,8 @@ impl Cluster {
         Self::form_with(bed, managers, agents)
     }
 
-    /// Installs Shoal on every host of a bed; the first `managers` become managers, the first `agents` get tasks.
+    /// Installs Shoal on every host of a bed. The first `managers` hosts join as managers, and the first
+    /// `agents` join as agents.
     pub fn form_with(bed: Bed, managers: usize, agents: usize) -> Result<Self> {
         bed.on_all(package::install_shared)?;
         Self::of_installed(bed, managers, agents)
@@ -110,19 +114,20 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The hosts with a manager.
+    /// Returns the hosts that run a manager.
     pub fn managers(&self) -> &[Host] {
         &self.bed.hosts()[..self.managers]
     }
 
-    /// Runs `shoal …` on the first manager's host that has power.
+    /// Runs `shoal` with `arguments` on the first manager host that is powered on.
     pub fn shoal(&self, arguments: &str) -> Result<Output> {
         let on = self.managers().iter().find(|host| host.is_on());
         let host = on.ok_or_else(|| BedError::Refused("no manager's host has power".into()))?;
         host.exec_within(Duration::from_secs(180), &format!("shoal {arguments}"))
     }
 
-    /// Like [`Cluster::shoal`]; a code other than 0 is an error, with the daemons' last words.
+    /// Like [`Cluster::shoal`], but returns standard output. A non-zero exit code is an error that includes
+    /// the daemons' recent logs.
     pub fn ok(&self, arguments: &str) -> Result<String> {
         let out = self.shoal(arguments)?;
         if out.success() {
@@ -145,7 +150,7 @@ impl Cluster {
         manager + &host.log_tail("shoal-agent")
     }
 
-    /// The objects that a list command prints with `--format json`, one per line.
+    /// Runs a list command with `--format json`, and parses one object per line.
     pub fn list(&self, arguments: &str) -> Result<Vec<Value>> {
         let text = self.ok(&format!("{arguments} --format json"))?;
         let read = |line: &str| {
@@ -154,7 +159,7 @@ impl Cluster {
         text.lines().filter(|line| !line.is_empty()).map(read).collect()
     }
 
-    /// Waits until so many nodes are ready.
+    /// Waits until exactly `count` nodes are ready.
     pub fn wait_ready(&self, count: usize) -> Result<()> {
         wait_for(&format!("{count} nodes to be ready"), FORM_WITHIN, || {
             let nodes = self.list("node ls").map_err(|e| e.to_string())?;
@@ -167,13 +172,13 @@ impl Cluster {
         })
     }
 
-    /// The number of the host whose manager leads.
+    /// Waits for a leader and returns its host number.
     pub fn leader(&self) -> Result<usize> {
         self.leader_but_for(0)
     }
 
-    /// The number of the host whose manager leads, as the managers but for that of host `but_for` tell it; that one
-    /// itself does not count.
+    /// Waits until another manager reports a leader other than host `but_for`, and returns the leader's host
+    /// number.
     pub fn leader_but_for(&self, but_for: usize) -> Result<usize> {
         wait_for("a leader", FORM_WITHIN, || {
             let asked = self
@@ -187,7 +192,7 @@ impl Cluster {
         })
     }
 
-    /// The containers of a service that run, on all hosts whose Engine responds.
+    /// Returns the running containers of a service on all hosts with a responsive Engine.
     pub fn running(&self, service: &str) -> Vec<Running> {
         let hosts = self.bed.hosts().iter();
         let mut found: Vec<Running> = hosts
@@ -210,7 +215,8 @@ impl Cluster {
         })
     }
 
-    /// Waits until a request to `http://HOST:PORT/` on that host answers, and returns what it says.
+    /// Waits until an HTTP request from a host to `port` on its own address succeeds, and returns the
+    /// response body.
     pub fn wait_answer(&self, host: usize, port: u16, within: Duration) -> Result<String> {
         let host = self.bed.host(host);
         let command = format!("curl -sf --max-time 2 http://{}:{port}/", host.address());
@@ -218,7 +224,7 @@ impl Cluster {
     }
 }
 
-/// The running containers of a service on one host.
+/// Returns the running containers of a service on one host.
 fn running_on(host: &Host, service: &str) -> Result<Vec<Running>> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let containers = host.engine_get("/containers/json")?;
@@ -237,7 +243,7 @@ fn running_on(host: &Host, service: &str) -> Result<Vec<Running>> {
         .collect()
 }
 
-/// The host of the leader, if that manager answers at once and knows one.
+/// Returns the leader's host number, if the manager on `host` responds within 3 s and reports a leader.
 fn leader_as_told_by(host: &Host) -> Option<usize> {
     let out = host
         .exec_within(Duration::from_secs(3), "shoal cluster status --format json")
@@ -272,7 +278,7 @@ pub fn wait_for_responses(
     )
 }
 
-/// The containers' ids: equal sets mean that nothing was replaced.
+/// Returns the container ids. Equal sets mean that no container was replaced.
 pub fn ids(running: &[Running]) -> BTreeSet<String> {
     running.iter().map(|one| one.container.clone()).collect()
 }

@@ -1,4 +1,5 @@
-//! The pages of the operator's guide as tests run them: their blocks of commands, each with the hosts it is for.
+//! Runs the shell blocks of the operator's guide as tests. Each block starts with a comment such as `# on h1
+//! h2` that lists the hosts to run it on.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,22 +7,22 @@ use std::time::Duration;
 use crate::bed::{Bed, BedError, Result};
 
 const BLOCK_WITHIN: Duration = Duration::from_secs(400);
-/// Prints the cluster's tasks, for the message of a failure.
+/// Command that lists the cluster's tasks for a failure message.
 const TASKS: &str = "shoal service ls; shoal service ls -q | xargs -n 1 shoal service ps --no-trunc";
 
-/// One block: the hosts it is for, and its commands.
+/// A shell block of a guide page.
 #[derive(Debug)]
 pub struct Block {
-    /// By number.
+    /// The numbers of the hosts to run it on.
     pub hosts: Vec<usize>,
-    /// As they stand there.
+    /// The commands, verbatim.
     pub commands: String,
 }
 
-/// The text of a page.
+/// Reads a page of the guide.
 ///
 /// # Panics
-/// When there is none of that name.
+/// Panics if the page does not exist.
 #[must_use]
 pub fn page(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -30,10 +31,10 @@ pub fn page(name: &str) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// The blocks of a page's text, in their order.
+/// Parses the shell blocks of a page, in order.
 ///
 /// # Panics
-/// When one does not end, or does not say where it runs.
+/// Panics if a block is unterminated or does not list its hosts.
 #[must_use]
 pub fn blocks(page: &str) -> Vec<Block> {
     let mut found = Vec::new();
@@ -51,10 +52,10 @@ pub fn blocks(page: &str) -> Vec<Block> {
     found
 }
 
-/// Runs all blocks of the page `name` in order, each on the hosts it names.
+/// Runs all blocks of the page `name` in order, each on the hosts it lists.
 ///
 /// # Panics
-/// When the page has no blocks.
+/// Panics if the page has no blocks.
 pub fn run_page(bed: &Bed, name: &str) -> Result<()> {
     run_blocks(bed, name, &page(name))
 }
@@ -62,7 +63,7 @@ pub fn run_page(bed: &Bed, name: &str) -> Result<()> {
 /// Runs the blocks under one `##` heading of the page `name`.
 ///
 /// # Panics
-/// When the page has no such section, or the section has no blocks.
+/// Panics if the page has no such section, or the section has no blocks.
 pub fn run_section(bed: &Bed, name: &str, heading: &str) -> Result<()> {
     let page = page(name);
     let section = page
@@ -100,7 +101,7 @@ fn run_blocks(bed: &Bed, name: &str, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Copies the join tokens from h1, as the guide tells its reader to do between two blocks.
+/// Copies the join tokens from h1, a step that the guide leaves to the reader between two blocks.
 fn copy_tokens(bed: &Bed, to: usize) -> Result<()> {
     for name in ["manager.token", "worker.token"] {
         let path = format!("/root/{name}");

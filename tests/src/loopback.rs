@@ -43,24 +43,24 @@ impl Process {
         command.process_group(0).spawn().map(Self)
     }
 
-    /// The resident memory. Zero once the process has exited.
+    /// Returns the resident memory, or zero once the process has exited.
     #[must_use]
     pub fn resident_mib(&self) -> f64 {
         self.memory_mib("VmRSS:").unwrap_or_default()
     }
 
-    /// The highest resident memory. Zero once the process has exited.
+    /// Returns the peak resident memory, or zero once the process has exited.
     #[must_use]
     pub fn peak_mib(&self) -> f64 {
         self.memory_mib("VmHWM:").unwrap_or_default()
     }
 
-    /// Sets the peak back to the resident memory.
+    /// Resets the peak to the current resident memory.
     pub fn reset_peak(&self) -> io::Result<()> {
         fs::write(format!("/proc/{}/clear_refs", self.0.id()), "5")
     }
 
-    /// The user and system time of all threads, in seconds.
+    /// Returns the user and system time of all threads, in seconds.
     #[must_use]
     pub fn cpu_s(&self) -> f64 {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.0.id())).unwrap_or_default();
@@ -79,7 +79,7 @@ impl Process {
     }
 }
 
-/// A loopback address with a port that is free now.
+/// Returns a loopback address with a port that is currently free.
 pub fn free_address() -> io::Result<SocketAddr> {
     TcpListener::bind("127.0.0.1:0")?.local_addr()
 }
@@ -108,13 +108,13 @@ impl Loopback {
         })
     }
 
-    /// The manager's local socket.
+    /// Returns the path of the manager's local socket.
     #[must_use]
     pub fn socket(&self) -> PathBuf {
         self.directory.join("manager.sock")
     }
 
-    /// Starts a command line, whose arguments are separated by spaces. The packaged programs are first in its `PATH`.
+    /// Starts a command line, split at whitespace. The packaged programs come first in its `PATH`.
     fn spawn(&self, line: &str) -> io::Result<Process> {
         let mut words = line.split_whitespace();
         let path = format!(
@@ -165,7 +165,7 @@ impl Loopback {
         Ok(())
     }
 
-    /// Runs a command. Returns its seconds and its peak memory in MiB.
+    /// Runs a command. Returns its duration in seconds and its peak memory in MiB.
     pub fn run(&self, line: &str) -> Result<(f64, f64)> {
         let (started, mut process, mut peak) = (Instant::now(), self.spawn(line)?, 0.0);
         let status = loop {

@@ -1,9 +1,9 @@
-//! Several tests that share one cluster.
+//! Runs several tests on one shared cluster.
 //!
-//! Forming a cluster costs more than most scenarios do. [`scenarios!`](crate::scenarios) makes each scenario a test of its
-//! own and runs those that are waiting one after another, in the listed order, on the same cluster. After a failure the
-//! next scenario gets a new cluster, so one failure hides nothing. Each scenario must therefore also pass alone, on a
-//! fresh cluster.
+//! Forming a cluster costs more than most scenarios do. [`scenarios!`](crate::scenarios) makes each scenario
+//! a separate test, and runs the started tests one after another, in the listed order, on the same cluster.
+//! After a failure the next scenario gets a new cluster, so that failures do not cascade. Each scenario must
+//! therefore also pass alone, on a fresh cluster.
 
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -11,8 +11,8 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use crate::bed::{Result, capacity};
 
-/// Declares the module `$group` with one test for each scenario, a `fn(&Cluster) -> Result<()>`. `$setup` creates their cluster.
-/// `$group: Fixture` shares another type than `Cluster`.
+/// Declares the module `$group` with one test for each scenario, a `fn(&Cluster) -> Result<()>`. `$setup`
+/// creates their cluster. Write `$group: Fixture` to share a type other than `Cluster`.
 #[macro_export]
 macro_rules! scenarios {
     ($group:ident, $setup:ident, $scenarios:tt) => {
@@ -51,7 +51,7 @@ struct State<F> {
 }
 
 impl<F> Group<F> {
-    /// A group without a cluster yet.
+    /// Creates a group. The cluster is created when the first scenario runs.
     pub const fn new(setup: fn() -> Result<F>, order: &'static [&'static str]) -> Self {
         let state = State {
             pending: BTreeSet::new(),
@@ -89,7 +89,8 @@ impl<F> Group<F> {
         Ok(())
     }
 
-    /// Returns with `busy` set, on an error too.
+    /// Waits until the scenario at `position` is next, and returns the cluster, creating it if needed. Leaves
+    /// `busy` set, even on an error.
     fn wait_for_turn(&self, position: usize) -> Result<F> {
         loop {
             let blocked = |state: &mut State<F>| state.busy || state.pending.first() != Some(&position);
@@ -104,7 +105,7 @@ impl<F> Group<F> {
             drop(state);
             capacity::mark_shared();
             let cluster = (self.setup)()?;
-            // An earlier scenario may have started meanwhile, and then goes first.
+            // An earlier scenario may have started during the setup. It must run first.
             let mut state = self.lock();
             (state.busy, state.idle_cluster) = (false, Some(cluster));
             self.changed.notify_all();

@@ -1,5 +1,5 @@
-//! The table of conformance (`manager/core/CONFORMANCE.md`) is whole, counts itself rightly, and names tests that exist.
-//! Whether a test proves what its row says is for the reader.
+//! Checks that the conformance table (`manager/core/CONFORMANCE.md`) is complete, has correct totals and
+//! names tests that exist. It does not check that a test proves the claim of its row.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,8 +10,8 @@ use super::{none, root};
 const TABLE: &str = "manager/core/CONFORMANCE.md";
 const SCRIPTS: &str = "manager/core/tests/scripts";
 
-/// Prefixes of the requirements with how many there are: 281 of Swarm's behaviour, then its defects, its limits and the
-/// symptoms that its users report.
+/// Requirement prefixes and the number of requirements with each. The first 281 describe Swarm's behaviour.
+/// The last three groups are its defects, its limits and the symptoms that its users report.
 const GROUPS: [(&str, usize); 46] = [
     ("SCH", 46),
     ("CON", 3),
@@ -61,7 +61,7 @@ const GROUPS: [(&str, usize); 46] = [
     ("SYM", 13),
 ];
 
-/// What a row may say, and whether it must name a test.
+/// The valid statuses of a row, and whether each requires a test.
 const VERDICTS: [(&str, Tests); 5] = [
     ("proven", Tests::Needed),
     ("better", Tests::Needed),
@@ -83,7 +83,7 @@ struct Row<'t> {
     proof: &'t str,
 }
 
-/// Rows whose first cell is a number such as `SCH-01`.
+/// Parses the table rows that start with a requirement id such as `SCH-01`.
 fn rows(text: &str) -> Vec<Row<'_>> {
     let mut rows = Vec::new();
     for line in text.lines().filter(|line| line.starts_with("| ")) {
@@ -104,12 +104,12 @@ fn rows(text: &str) -> Vec<Row<'_>> {
     rows
 }
 
-/// What stands in backticks.
+/// Returns the names that are quoted in backticks.
 fn named(proof: &str) -> impl Iterator<Item = &str> {
     proof.split('`').skip(1).step_by(2)
 }
 
-/// Whether a script, or a test in a file, is there.
+/// Returns whether `name` is an existing script or `path::test` function.
 fn exists(root: &Path, name: &str) -> bool {
     if name.ends_with(".script") {
         return root.join(SCRIPTS).join(name).is_file();
@@ -125,7 +125,7 @@ fn exists(root: &Path, name: &str) -> bool {
     if text.contains("scenarios!") && lines.contains(&format!("{test},").as_str()) {
         return found.is_some();
     }
-    // The attribute stands right above, at most a few others between.
+    // The test attribute must be within the four preceding lines.
     found.is_some_and(|at| {
         lines[at.saturating_sub(4)..at]
             .iter()

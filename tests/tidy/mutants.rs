@@ -1,4 +1,4 @@
-//! Every mistake that the simulation makes on purpose can still be made: its place is there, once.
+//! Checks that every mutant of the simulation still applies: its expression occurs exactly once in its file.
 
 #[path = "../sim/mutants.rs"]
 mod table;

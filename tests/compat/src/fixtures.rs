@@ -1,7 +1,7 @@
-//! The fixtures that a release's code generates from sampled values.
+//! Fixture formats. Each release generates its fixtures from sampled values.
 //!
-//! The stored encoding is positional, so equal bytes alone would not notice two swapped fields of one type. Each fixture
-//! therefore also has a `named` encoding, which pairs every value with the name of its field.
+//! The stored encoding is positional, so comparing bytes would not detect two swapped fields of the same
+//! type. Each fixture therefore also has a `named` encoding, which pairs every value with its field name.
 
 use std::fs::File;
 use std::path::Path;
@@ -31,7 +31,7 @@ pub type SnapshotLayout = (
     Vec<(RequestId, Answer)>,
 );
 
-/// A Raft log and the state that it leads to.
+/// A Raft log and the state after applying it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Log {
     /// The entries, from index 1.
@@ -43,20 +43,20 @@ pub struct Log {
 /// One entry of a [`Log`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Entry {
-    /// The proposal as it is stored.
+    /// The proposal in the stored encoding.
     pub bytes: Vec<u8>,
-    /// The proposal with field names.
+    /// The proposal encoded with field names.
     pub named: Vec<u8>,
-    /// Its group results and whether it was a repeated request, with field names.
+    /// The group results and the repeated-request flag, encoded with field names.
     pub results: Vec<u8>,
 }
 
 /// A snapshot with every kind of object.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// The snapshot as it is stored.
+    /// The snapshot in the stored encoding.
     pub bytes: Vec<u8>,
-    /// Its objects with field names.
+    /// The snapshot's objects, encoded with field names.
     pub named: Vec<u8>,
     /// The content digest of each revision's task template, in order.
     pub template_digests: Vec<Digest>,
@@ -65,14 +65,14 @@ pub struct Snapshot {
 /// The layouts of all stored types.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StoredTypes {
-    /// The paths of the types that files consist of. The others are reached from these.
+    /// Rust paths of the top-level stored types. All other types are reachable from these.
     pub roots: Vec<String>,
-    /// The definitions.
+    /// The definition of every reachable type.
     pub schema: Schema,
 }
 
 impl StoredTypes {
-    /// The layouts in this build.
+    /// Returns the layouts of this build.
     pub fn current() -> Self {
         fn root<T: DeserializeOwned>(sampler: &mut Sampler) -> String {
             sampler.cover::<T>();
@@ -95,7 +95,7 @@ pub fn write(path: &Path, fixture: &impl Serialize) -> Result<()> {
     Ok(())
 }
 
-/// Reads what [`write()`] wrote.
+/// Reads a fixture written by [`write()`].
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let file = File::open(path).with_context(|| path.display().to_string())?;
     Ok(rmp_serde::from_read(std::io::BufReader::new(GzDecoder::new(

@@ -1,4 +1,5 @@
-//! Lists what programs may rely on, one fact per line: commands, flags, exit codes, Compose keys and limits of the log.
+//! Lists the stable interface, one fact per line: commands, flags, exit codes, Compose keys and Raft log
+//! limits.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -9,7 +10,7 @@ use shoal_core::state::{blob, limit};
 use shoal_ctl::compose::keys::{self, Verdict};
 use shoal_ctl::exit::Exit;
 
-/// The facts of this build. A compatible build has all facts of an older one.
+/// Returns the interface facts of this build. A compatible build has every fact of an older one.
 pub fn facts() -> BTreeSet<String> {
     let mut facts = BTreeSet::new();
     for mut program in [
@@ -101,7 +102,8 @@ fn compose_keys() -> impl Iterator<Item = String> {
     })
 }
 
-/// Managers of different releases must agree on these, or they would apply or accept one entry differently.
+/// Lists the limits that managers of different releases must share, or they would accept or apply an entry
+/// differently.
 fn log_limits() -> impl Iterator<Item = String> {
     let limits = [
         ("bytes of an entry", limit::ENTRY_BYTES_MAX as u64),
@@ -115,7 +117,7 @@ fn log_limits() -> impl Iterator<Item = String> {
         .map(|(name, value)| format!("limit on {name}: {value}"))
 }
 
-/// The `.proto` files of this source tree as an encoded `FileDescriptorSet`.
+/// Compiles the `.proto` files of this source tree to an encoded `FileDescriptorSet`.
 pub fn api_descriptor() -> Result<Vec<u8>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../../proto")

@@ -1,4 +1,4 @@
-//! Shared by the program that writes a release's fixtures and the tests that read them. See `README.md`.
+//! Code shared by the fixture writer and the compatibility tests. See `README.md`.
 
 pub mod fixtures;
 pub mod interface;

@@ -1,8 +1,8 @@
 //! Generates fully populated values of any type, and records the type's stored layout.
 //!
-//! [`Sampler`] is a serde deserializer without input. It answers every request with a non-default value: options are
-//! `Some`, collections have one element, and each enum takes its variants in turn. The requests themselves reveal the
-//! names, order and types of all fields and variants, which it collects as a [`Schema`].
+//! [`Sampler`] is a serde deserializer without input. It returns a non-default value for every call: options
+//! are `Some`, collections have one element, and each enum cycles through its variants. The calls themselves
+//! reveal the names, order and types of all fields and variants, which the sampler collects as a [`Schema`].
 
 use std::collections::BTreeMap;
 
@@ -21,15 +21,15 @@ pub type Schema = BTreeMap<String, Definition>;
 pub struct Definition {
     /// The name that serde uses. For a struct variant it is `Enum::Variant`.
     pub name: String,
-    /// The fields or variants in order, each with its type once it has been sampled. A type is a list of words such as
-    /// `option seq u64`, in which `@PATH` refers to another definition.
+    /// The fields or variants in order, each with its type once it has been sampled. A type is a list of
+    /// tokens such as `option seq u64`, in which `@PATH` refers to another definition.
     pub members: Vec<(String, Option<String>)>,
 }
 
-/// See the module's documentation.
+/// A deserializer that generates sample values and records their layout.
 #[derive(Debug)]
 pub struct Sampler {
-    /// The layout of everything sampled so far.
+    /// The layout of every type sampled so far.
     pub schema: Schema,
     distinct_ids: u64,
     counter: u64,
@@ -39,7 +39,8 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// A sampler that uses `distinct_ids` different ids. With only a few, the sampled objects refer to each other.
+    /// Creates a sampler that uses `distinct_ids` different ids. With only a few, the sampled objects refer
+    /// to each other.
     pub fn new(distinct_ids: u64) -> Self {
         Self {
             schema: Schema::new(),
@@ -81,7 +82,7 @@ impl Sampler {
         });
     }
 
-    /// Runs `sample`, and records the words it produces as the type of one member.
+    /// Runs `sample`, and records the tokens it produces as the type of `member`.
     fn sample_member<T>(&mut self, member: &Member, sample: impl FnOnce(&mut Self) -> T) -> T {
         let outer = std::mem::take(&mut self.words);
         self.member = member.name;
@@ -178,7 +179,7 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         })
     }
 
-    /// Only ids are read this way.
+    /// Generates an id. No other type uses this method.
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let number = 1 + self.draw("bytes") % self.distinct_ids;
         visitor.visit_bytes(&u128::from(number).to_be_bytes())

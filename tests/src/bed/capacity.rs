@@ -10,9 +10,9 @@ use std::num::NonZero;
 use std::sync::{Condvar, LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Hosts mostly wait, so one core carries several. `SHOAL_BED_HOSTS` overrides the resulting limit.
+/// Hosts are mostly idle, so one core can run several. `SHOAL_BED_HOSTS` overrides the resulting limit.
 const HOSTS_PER_CORE: usize = 5;
-/// The capacity that the lane for load tests takes, in hosts.
+/// Capacity reserved for load tests, in hosts.
 const LOAD_LANE: usize = 4;
 /// How long the first beds wait for the other tests to join the queue.
 const GATHER: Duration = Duration::from_millis(300);
@@ -34,7 +34,8 @@ pub(crate) fn mark_shared() {
     SHARED.set(true);
 }
 
-/// What a bed needs. Among beds outside the load lane, the greatest demand goes first.
+/// The capacity that a bed requests. Among beds that are not load tests, the greatest demand is admitted
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Demand {
     LoadLane,
@@ -107,7 +108,8 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        // The test harness measures the wait too, so only this line shows where the time goes. It bypasses the capture.
+        // The harness's timings include the wait in the queue, so only this line shows the real run time.
+        // Writing to stderr directly bypasses output capture.
         let (from, to) = (self.since.as_secs(), STARTED.elapsed().as_secs());
         let line = format!("bed ran {:>3} s, from {from} s: {}\n", to - from, self.test);
         let _best_effort = std::io::stderr().write_all(line.as_bytes());

@@ -1,5 +1,5 @@
-//! One host of a bed: Debian with systemd as the first process of its own namespaces. Killing that process is a power
-//! cut. Every method blocks, and fails at its deadline.
+//! A test host: Debian with systemd as PID 1 in its own namespaces. Killing that process simulates a power
+//! cut. Methods block until they finish or time out.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -15,7 +15,7 @@ use super::run::{BedError, Output, Result, describe, must, read, run, run_comman
 use super::{LiveRestore, Options, cgroup, switch};
 
 const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin";
-/// How long a command inside a host may take unless [`Host::exec_within`] says otherwise.
+/// Default timeout for a command on a host. Use [`Host::exec_within`] to override it.
 pub const EXEC_WITHIN: Duration = Duration::from_secs(120);
 const BOOT_WITHIN: Duration = Duration::from_secs(120);
 const INSTALL_WITHIN: Duration = Duration::from_secs(400);
@@ -84,34 +84,34 @@ impl Host {
         write(&etc.join("docker/daemon.json"), config)
     }
 
-    /// From 1.
+    /// Returns the host's number, starting at 1.
     pub fn number(&self) -> usize {
         self.layout.number
     }
 
-    /// The hostname: `h1`.
+    /// Returns the hostname, such as `h1`.
     pub fn name(&self) -> &str {
         &self.layout.name
     }
 
-    /// The host's address on the switch.
+    /// Returns the host's IPv4 address on the switch.
     pub fn address(&self) -> &str {
         &self.layout.address
     }
 
-    /// The host's IPv6 address on the switch.
+    /// Returns the host's IPv6 address on the switch.
     pub fn ipv6_address(&self) -> &str {
         &self.layout.ipv6_address
     }
 
-    /// True while the host has power.
+    /// Returns whether the host is powered on.
     pub fn is_on(&self) -> bool {
         self.pid().is_some()
     }
 
     fn pid(&self) -> Option<u32> {
         let pid: u32 = read(&self.layout.pid_file()).ok()?.trim().parse().ok()?;
-        // A number may be used again: the host's first process is number 1 of a nested namespace.
+        // PIDs are reused, so check that the process is PID 1 of its namespace.
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         let first = status
             .lines()
@@ -147,8 +147,9 @@ impl Host {
 
     /// Runs `systemctl reboot`, and waits until the host has shut down and booted again.
     pub fn reboot_cleanly(&self) -> Result<()> {
-        // No command may be inside the host at the end of the shutdown. systemd stops all processes for a moment, nsenter
-        // then stops itself, and its unreaped child keeps the PID namespace alive. So a timer starts the reboot.
+        // Reboot from a timer, because no command may be running in the host at the end of the shutdown.
+        // systemd briefly stops all processes, nsenter then stops itself, and its unreaped child keeps the
+        // PID namespace alive.
         let previous = self.need_power()?;
         self.sh("systemd-run --on-active=1 --timer-property=AccuracySec=100ms systemctl reboot")?;
         wait_for(
@@ -162,7 +163,8 @@ impl Host {
         self.wait_booted()
     }
 
-    /// Upgrades an [`Engine::V26`] to the packages of [`Engine::V28`] and restarts it. It keeps its image store.
+    /// Upgrades an [`Engine::V26`] to the packages of [`Engine::V28`] and restarts it. The Engine keeps its
+    /// image store.
     pub fn upgrade_engine(&self) -> Result<()> {
         let packages = roots::build("hosts")?.join("debs/testing");
         self.apt_install(&format!("{}/*.deb", packages.display()))?;
@@ -196,15 +198,15 @@ impl Host {
             .ok_or_else(|| BedError::Refused(format!("GET {path} on {}: {response}", self.name())))
     }
 
-    /// The second number of the Engine's API: 41 for Engine 20.10, 48 for 28.0.
+    /// Returns the minor version of the Engine's API: 41 for Engine 20.10, 48 for 28.0.
     pub fn engine_api(&self) -> Result<u32> {
         let api = self.sh("docker version --format '{{.Server.APIVersion}}'")?;
         let minor = api.trim_start_matches("1.").parse();
         minor.map_err(|_| BedError::Refused(format!("{api:?} is no version of the Engine's API")))
     }
 
-    /// The first words of a command that runs a container by hand on a network of the cluster, as the guide has them for this
-    /// host's Engine.
+    /// Returns the `docker run` prefix that attaches a standalone container to a cluster network. As in the
+    /// guide, it adds `--dns` for Engine 28 and newer.
     pub fn run_by_hand(&self, network: &str) -> Result<String> {
         let run = format!("docker run --rm --network {network}");
         if self.engine_api()? < 48 {
@@ -215,7 +217,7 @@ impl Host {
         Ok(format!("{run} --dns {gateway}"))
     }
 
-    /// Waits until the Engine answers.
+    /// Waits until the Engine responds.
     pub fn wait_engine(&self) -> Result<()> {
         wait_for(&format!("the Engine of {}", self.name()), BOOT_WITHIN, || {
             let out = self
@@ -229,14 +231,14 @@ impl Host {
         })
     }
 
-    /// Cuts the power: every process of the host is gone at once; its disk stays.
+    /// Cuts the power: kills all processes of the host at once. The disk is kept.
     pub fn power_off(&self) -> Result<()> {
         let power = self.layout.dir.join("power");
         wait_for(
             &format!("{} to lose power", self.name()),
             POWER_OFF_WITHIN,
             || {
-                // Repeated, because a host in the middle of a reboot has no first process yet.
+                // Kill on every poll, because a rebooting host briefly has no init process.
                 if let Some(pid) = self.pid() {
                     run("kill", &["-9", &pid.to_string()]).map_err(|error| error.to_string())?;
                 }
@@ -258,22 +260,23 @@ impl Host {
         self.boot()
     }
 
-    /// Pulls the network cable.
+    /// Takes the host's switch port down.
     pub fn unplug(&self) -> Result<()> {
         switch::set_link(&self.bed, &self.layout, "down")
     }
 
-    /// Puts the network cable back.
+    /// Brings the host's switch port up.
     pub fn plug(&self) -> Result<()> {
         switch::set_link(&self.bed, &self.layout, "up")
     }
 
-    /// Runs a shell command inside the host, at most two minutes.
+    /// Runs a shell command on the host, with a timeout of two minutes.
     pub fn exec(&self, command: &str) -> Result<Output> {
         self.exec_within(EXEC_WITHIN, command)
     }
 
-    /// Runs a shell command inside the host; past `within` it is killed and the code is 124.
+    /// Runs a shell command on the host. After the timeout `within`, the command is killed and the exit code
+    /// is 124.
     pub fn exec_within(&self, within: Duration, command: &str) -> Result<Output> {
         let seconds = format!("{}", within.as_secs_f64());
         let mut enter = Command::new("timeout");
@@ -281,12 +284,12 @@ impl Host {
         run_command(self.enter(&mut enter, command)?)
     }
 
-    /// Like [`Host::exec`]; a code other than 0 is an error, and the answer is what it printed.
+    /// Like [`Host::exec`], but a non-zero exit code is an error. Returns standard output.
     pub fn sh(&self, command: &str) -> Result<String> {
         self.exec(command)?.ok()
     }
 
-    /// Starts a shell command inside the host and leaves it running.
+    /// Starts a shell command on the host without waiting for it.
     pub fn spawn(&self, command: &str) -> Result<Child> {
         let mut enter = Command::new("nsenter");
         let command = self.enter(&mut enter, command)?;
@@ -335,7 +338,7 @@ impl Host {
         read(&self.layout.inside(self.need_power()?, path))
     }
 
-    /// Copies a file in `/root` to the same place on another host.
+    /// Copies a file in `/root` to the same path on another host.
     pub fn copy_to(&self, other: &Self, name: &str) -> Result<()> {
         other.put("/root/copy.base64", self.sh(&format!("base64 {name}"))?)?;
         other.sh(&format!("base64 -d copy.base64 >{name}")).map(drop)
@@ -356,7 +359,7 @@ impl Host {
     /// Kills the Engine with SIGKILL and keeps it down until [`Host::engine_start`]. Its containers' shims keep running.
     pub fn engine_kill(&self) -> Result<()> {
         let pid = self.unit_pid("docker")?;
-        // Unless the unit is masked, systemd restarts it, and so does any client of its socket.
+        // Mask the unit, or systemd would restart it, either directly or through socket activation.
         self.sh(&format!(
             "systemctl mask --runtime docker && kill -9 {pid} && systemctl stop docker.socket docker"
         ))
@@ -377,15 +380,15 @@ impl Host {
         .map(drop)
     }
 
-    /// The process id of a unit, inside the host; 0 when it does not run.
+    /// Returns the PID of a unit's main process as seen on the host, or 0 if it is not running.
     pub fn unit_pid(&self, unit: &str) -> Result<u32> {
         let text = self.sh(&format!("systemctl show -p MainPID --value {unit}"))?;
         text.parse()
             .map_err(|_| BedError::Refused(format!("{unit}: no process id in {text:?}")))
     }
 
-    /// CPU time of a unit's running processes and of the children they have waited for. It is read from `/proc`, because
-    /// systemd counts nothing where cgroup v1 mounts `cpu` and `cpuacct` apart.
+    /// Returns the CPU time of a unit's running processes and their reaped children. Reads `/proc`, because
+    /// systemd's accounting does not work where cgroup v1 mounts `cpu` and `cpuacct` separately.
     pub fn unit_cpu(&self, unit: &str) -> Result<Duration> {
         let text = self.sh(&format!(
             "for cgroup in $(grep -ls '/{unit}.service$' /proc/[0-9]*/cgroup); do sed 's/.*) //' ${{cgroup%cgroup}}stat; done | \
@@ -397,7 +400,7 @@ impl Host {
         millis.map(Duration::from_millis)
     }
 
-    /// Resident memory of a unit's first process, in KiB.
+    /// Returns the resident memory of a unit's main process, in KiB.
     pub fn unit_rss_kib(&self, unit: &str) -> Result<u64> {
         let status = self.get(&format!("/proc/{}/status", self.unit_pid(unit)?))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -407,14 +410,14 @@ impl Host {
         number.ok_or_else(|| BedError::Refused(format!("{unit} does not run on {}", self.name())))
     }
 
-    /// A unit's journal over all boots, including systemd's messages about the unit.
+    /// Returns a unit's journal for all boots, including systemd's messages about the unit.
     pub fn log(&self, unit: &str) -> Result<String> {
         self.sh(&format!(
             "journalctl --sync; journalctl --output cat --unit {unit}"
         ))
     }
 
-    /// The last 20 lines of a unit's log, for messages.
+    /// Returns the last 20 lines of a unit's log, formatted for an error message.
     pub fn log_tail(&self, unit: &str) -> String {
         let log = self.log(unit).unwrap_or_else(|error| error.to_string());
         let lines: Vec<&str> = log.lines().collect();
@@ -425,7 +428,7 @@ impl Host {
         )
     }
 
-    /// Waits until `command` inside the host ends with 0; the answer is what it printed.
+    /// Retries `command` on the host until it succeeds or times out. Returns its standard output.
     pub fn wait_sh(&self, what: &str, within: Duration, command: &str) -> Result<String> {
         let start = Instant::now();
         wait_for(&format!("{what} on {}", self.name()), within, || {

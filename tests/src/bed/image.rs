@@ -1,12 +1,12 @@
-//! The test images. They share one layer with the machine's static busybox, and every host loads the same archive, so image
-//! ids agree without a registry. All of them exit at once on SIGTERM.
+//! The test images. They share one layer with the machine's static busybox, and every host loads the same
+//! archive, so image ids match without a registry. All of them exit immediately on SIGTERM.
 //!
 //! | image | behaviour |
 //! | --- | --- |
 //! | `shoal/web:1`, `:2` | serves its hostname and version over HTTP on port 8000, and has a health check |
 //! | `shoal/web:3` | the same, but its health check fails |
-//! | `shoal/traffic:1`, `:2` | responds to datagrams and lines on port 9000 |
-//! | `shoal/idle:1` | waits |
+//! | `shoal/traffic:1`, `:2` | responds to UDP datagrams and TCP lines on port 9000 |
+//! | `shoal/idle:1` | sleeps |
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::path::{Path, PathBuf};
@@ -20,10 +20,10 @@ use super::run::{BedError, Result, make_dir, must, write};
 
 const BUSYBOX: &str = "/bin/busybox";
 const SECOND_NS: u64 = 1_000_000_000;
-/// The program `traffic`, which is part of this package and is built once more as a static program.
+/// Source of this package's `traffic` binary, which is compiled again as a static executable.
 const TRAFFIC_SOURCE: &str = include_str!("../bin/traffic.rs");
 
-/// Listens on `$PORT`; httpd serves `/cgi-bin/index.cgi` where there is no index page.
+/// Serves HTTP on `$PORT`. With no index page, httpd falls back to `/cgi-bin/index.cgi`.
 const WEB: &str = "#!/bin/sh\ntrap 'kill $!; exit 0' TERM INT\n\
     httpd -f -h /www -p ${PORT:-8000} & wait\n";
 const WEB_PAGE: &str =
@@ -35,7 +35,8 @@ const IDLE: &str = "#!/bin/sh\ntrap 'exit 0' TERM INT\nsleep 2147483647 & wait\n
 const TRAFFIC: &str = "#!/bin/sh\ntrap 'kill $!; exit 0' TERM INT\n\
     traffic serve --udp ${PORT:-9000} --tcp ${PORT:-9000} & wait\n";
 
-/// Held while the archive, or the static program, is built. All tests of a process share its scratch directories.
+/// Locks for building the archive and the static executable. All tests of a process share the same scratch
+/// directories.
 static ARCHIVE: Mutex<()> = Mutex::new(());
 static PROGRAM: Mutex<()> = Mutex::new(());
 
@@ -72,7 +73,7 @@ fn cache_key(inputs: impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// The static program `traffic`, for whoever asks from a host; built when it is first needed.
+/// Returns the path of the static `traffic` executable, which hosts can run directly. Builds it on first use.
 pub fn traffic() -> Result<PathBuf> {
     let program = folder()?.join(format!("traffic-{:x}", cache_key(TRAFFIC_SOURCE)));
     let _only_one_builds = PROGRAM.lock().unwrap_or_else(PoisonError::into_inner);
@@ -83,7 +84,7 @@ pub fn traffic() -> Result<PathBuf> {
     make_dir(&work)?;
     let (source, built) = (work.join("traffic.rs"), work.join("traffic"));
     write(&source, TRAFFIC_SOURCE)?;
-    // Cargo tells where it is; the compiler of the same toolchain lies beside it.
+    // `$CARGO` is cargo's path, and the same toolchain's rustc is in the same directory.
     let beside = std::env::var_os("CARGO").map(|cargo| Path::new(&cargo).with_file_name("rustc"));
     let rustc = beside
         .filter(|path| path.exists())
@@ -104,7 +105,7 @@ pub fn traffic() -> Result<PathBuf> {
     Ok(program)
 }
 
-/// The name and the container configuration of each image.
+/// Returns the name and container configuration of each image.
 fn images() -> Vec<(String, Value)> {
     // A health check costs about 0.1 s of CPU, so the healthy images are checked rarely once they are up. Engine 20.10 has no
     // start interval, and waits a whole interval for the first check. The timeout allows for a busy machine.
@@ -161,7 +162,7 @@ fn make_archive(archive: &Path) -> Result<()> {
             ".",
         ],
     )?;
-    // Two beds may do this at once: the archive appears whole or not at all.
+    // Two beds may build the archive concurrently, so publish it with an atomic rename.
     std::fs::rename(&fresh, archive).map_err(|source| BedError::File {
         path: archive.to_owned(),
         source,
@@ -190,7 +191,7 @@ fn make_layer(root: &Path, tar: &Path) -> Result<()> {
         "chroot",
         &[&path(root), "/bin/busybox", "--install", "-s", "/bin"],
     )?;
-    // For everybody, as in other images: what is mounted there is as it is.
+    // World-writable, as in other images. A mount on `/tmp` inherits this mode.
     must("chmod", &["1777", &path(&root.join("tmp"))])?;
     write(
         &root.join("etc/passwd"),

@@ -1,32 +1,34 @@
-//! Where everything of one bed lies: names, folders, addresses, cgroups. Touches nothing.
+//! Computes the names, directories, addresses and cgroups of a bed. Performs no I/O.
 
 use std::path::{Path, PathBuf};
 
-/// The most hosts on one bed (their addresses are .11 to .110).
+/// Maximum number of hosts in a bed. Their addresses are .11 to .110.
 pub const MAX_HOSTS: usize = 100;
 
-/// The network of the switch. Every bed has a switch namespace of its own, so all beds use the same one.
+/// IPv4 prefix of the switch's subnet. Each bed has its own switch namespace, so all beds use the same
+/// subnet.
 pub(super) const NET: &str = "10.99.0";
-/// What all IPv6 addresses of a bed begin with.
+/// IPv6 prefix of the switch's subnet.
 pub(super) const NET6: &str = "fd99";
 
-/// Names and places of one bed.
+/// The names and paths of one bed.
 #[derive(Clone, Debug)]
 pub struct Layout {
-    /// Unique among the beds of this machine, at most 10 characters: it is part of interface names.
+    /// The bed's name, unique on this machine. At most 10 characters, because it is used in interface names.
     pub name: String,
-    /// The bed's folder, on a real disk.
+    /// The bed's directory, on a real disk.
     pub dir: PathBuf,
 }
 
 impl Layout {
-    /// The directory of all beds and their caches: `$SHOAL_BED_DIR`, or `/var/tmp/shoal-bed`. Hosts see it at the same path.
-    /// It must be on a file system that overlayfs can write to, and not under `/run` or `/tmp`.
+    /// Returns the directory of all beds and their caches: `$SHOAL_BED_DIR`, or `/var/tmp/shoal-bed`. Hosts
+    /// see it at the same path. It must be on a file system that overlayfs can write to, and not under `/run`
+    /// or `/tmp`.
     pub fn root() -> PathBuf {
         std::env::var_os("SHOAL_BED_DIR").map_or_else(|| PathBuf::from("/var/tmp/shoal-bed"), PathBuf::from)
     }
 
-    /// The layout of the bed with that name.
+    /// Returns the layout of the bed `name`.
     pub fn named(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -34,8 +36,9 @@ impl Layout {
         }
     }
 
-    /// The bed's name for what the whole machine shares, namespaces and cgroups: a bed of the same name under another
-    /// `$SHOAL_BED_DIR` is another bed.
+    /// Returns the name used for machine-wide resources (namespaces and cgroups). If `$SHOAL_BED_DIR` is set,
+    /// it includes a hash of the path, so that beds with the same name in different directories do not
+    /// collide.
     fn tag(&self) -> String {
         if std::env::var_os("SHOAL_BED_DIR").is_none() {
             return self.name.clone();
@@ -47,27 +50,27 @@ impl Layout {
         format!("{}-{sum:04x}", self.name)
     }
 
-    /// The namespace of the switch.
+    /// Returns the name of the switch's network namespace.
     pub fn switch(&self) -> String {
         format!("{}-sw", self.tag())
     }
 
-    /// The switch's own address, where a registry or a client can live.
+    /// Returns the switch's own address, on which a registry or a client can run.
     pub fn switch_address(&self) -> String {
         format!("{NET}.1")
     }
 
-    /// The file that says who made the bed.
+    /// Returns the path of the file that identifies the process that created the bed.
     pub fn owner_file(&self) -> PathBuf {
         self.dir.join("owner")
     }
 
-    /// The bed's copy of `tests/hosts/boot`.
+    /// Returns the path of the bed's copy of `tests/hosts/boot`.
     pub(super) fn boot_script(&self) -> PathBuf {
         self.dir.join("boot")
     }
 
-    /// Names and places of host `number` (from 1).
+    /// Returns the layout of host `number`, starting at 1.
     pub fn host(&self, number: usize) -> HostLayout {
         HostLayout {
             number,
@@ -81,32 +84,32 @@ impl Layout {
     }
 }
 
-/// Names and places of one host.
+/// The names, addresses and paths of one host.
 #[derive(Clone, Debug)]
 pub struct HostLayout {
-    /// From 1.
+    /// The host's number, starting at 1.
     pub number: usize,
     /// The hostname, such as `h1`. Also the name of the host's switch port.
     pub name: String,
-    /// The host's address.
+    /// The IPv4 address.
     pub address: String,
-    /// Its IPv6 address.
+    /// The IPv6 address.
     pub ipv6_address: String,
-    /// The host's hardware address: the same after every boot.
+    /// The MAC address, which is stable across boots.
     pub mac: String,
-    /// The host's folder.
+    /// The host's directory on the machine.
     pub dir: PathBuf,
     /// The host's cgroup. It is at the top of each hierarchy, so every host gets an equal share of the CPU.
     pub cgroup: String,
 }
 
 impl HostLayout {
-    /// The file with the number of the host's first process, as the machine sees it.
+    /// Returns the path of the file that holds the PID of the host's init process, as seen on the machine.
     pub fn pid_file(&self) -> PathBuf {
         self.dir.join("pid")
     }
 
-    /// How the running host's file system is reached from outside.
+    /// Maps a path on the running host to a path on the machine, through `/proc/PID/root`.
     pub fn inside(&self, pid: u32, path: &str) -> PathBuf {
         Path::new("/proc")
             .join(pid.to_string())

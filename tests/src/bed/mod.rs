@@ -1,6 +1,14 @@
-//! A test bed: several Debian hosts on one Linux machine, each with its own namespaces, systemd, Docker Engine, disk and
-//! address on a switch. Beds run side by side and need root. Dropping a [`Bed`] removes it, and a bed whose owner died is
-//! removed when the next one is created. Only [`package`] knows about Shoal.
+//! The test bed: several Debian hosts on one Linux machine. Each host has its own namespaces, systemd, Docker
+//! Engine and disk, and is connected to the bed's switch.
+//!
+//! ```text
+//! h1 (10.99.0.11)    h2 (10.99.0.12)    ...
+//!        |                  |
+//!        +------------------+--- switch (10.99.0.1): clients, registry
+//! ```
+//!
+//! Beds need root, and several can run concurrently. Dropping a [`Bed`] deletes it. If its process dies
+//! first, the next process that creates a bed deletes it. Only [`package`] is specific to Shoal.
 
 pub(crate) mod capacity;
 mod cgroup;
@@ -28,22 +36,22 @@ pub use run::{BedError, Output, Result, must, run, wait_for};
 /// Whether the Engines keep containers running while they restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LiveRestore {
-    /// Set in the Engine's configuration.
+    /// `live-restore` is enabled in `daemon.json`.
     On,
-    /// Not set.
+    /// `live-restore` is not set.
     Off,
 }
 
-/// What can be chosen about a bed.
+/// Configuration of a bed.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The Engines of hosts 1, 2 and so on. The list repeats.
     pub engines: Vec<Engine>,
-    /// The Engines' live-restore.
+    /// The `live-restore` setting of all Engines.
     pub live_restore: LiveRestore,
-    /// Whether the test generates load. Only one such test runs at a time, with fewer hosts beside it.
+    /// Whether the test generates load. Only one such test runs at a time, with fewer other hosts running.
     pub generates_load: bool,
-    /// One machine id for all hosts (a cloned disk); `None` gives each its own.
+    /// A machine id for all hosts, as on cloned disks. `None` gives each host a random one.
     pub machine_id: Option<String>,
 }
 
@@ -59,7 +67,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The defaults, for a test whose own load keeps about one core busy.
+    /// Returns the default options for a test that generates about one core of load.
     pub fn under_load() -> Self {
         Self {
             generates_load: true,
@@ -68,14 +76,14 @@ impl Options {
     }
 }
 
-/// What happens to the bed when its value goes.
+/// Whether dropping a bed deletes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AtDrop {
     Purge,
     Keep,
 }
 
-/// Several hosts, their switch and their disks. Dropping it removes everything.
+/// A set of hosts with their switch and disks. Dropping it deletes them all, unless the bed is persistent.
 #[derive(Debug)]
 pub struct Bed {
     layout: Layout,
@@ -86,12 +94,12 @@ pub struct Bed {
 }
 
 impl Bed {
-    /// A bed of `count` running hosts, with the defaults of [`Options`].
+    /// Creates a bed of `count` running hosts with the default [`Options`].
     pub fn new(count: usize) -> Result<Self> {
         Self::with(count, &Options::default())
     }
 
-    /// A bed with one running host for each of `engines`.
+    /// Creates a bed with one running host for each of `engines`.
     pub fn of(engines: &[Engine]) -> Result<Self> {
         let options = Options {
             engines: engines.to_vec(),
@@ -100,7 +108,7 @@ impl Bed {
         Self::with(engines.len(), &options)
     }
 
-    /// A bed of `count` running hosts. Waits until the machine has capacity for them.
+    /// Creates a bed of `count` running hosts. Waits until the machine has capacity for them.
     pub fn with(count: usize, options: &Options) -> Result<Self> {
         static MADE: AtomicUsize = AtomicUsize::new(0);
         static CLEAN_UP: Once = Once::new();
@@ -122,7 +130,8 @@ impl Bed {
         bed.grow(count)
     }
 
-    /// The bed with a fixed name, made if it is not there, which stays when this value goes.
+    /// Opens or creates the persistent bed `name`, with at least `count` running hosts. Dropping it does not
+    /// delete it.
     pub fn kept(name: &str, count: usize) -> Result<Self> {
         let dir = Layout::named(name).dir;
         if dir.join("owner").exists() {
@@ -131,7 +140,7 @@ impl Bed {
         Self::make(name, &Options::default(), AtDrop::Keep)?.grow(count)
     }
 
-    /// An existing bed, which stays when this value goes.
+    /// Opens an existing bed. Dropping it does not delete it.
     pub fn open(name: &str) -> Result<Self> {
         let layout = Layout::named(name);
         if !layout.owner_file().exists() {
@@ -169,7 +178,7 @@ impl Bed {
         Ok(bed)
     }
 
-    /// Adds hosts until there are `count`, and gives all of them power.
+    /// Adds hosts until there are `count`, and boots all hosts.
     pub fn grow(mut self, count: usize) -> Result<Self> {
         if count > MAX_HOSTS {
             return Err(BedError::Refused(format!(
@@ -185,50 +194,51 @@ impl Bed {
         Ok(self)
     }
 
-    /// Runs `action` on all hosts at the same time.
+    /// Runs `action` on all hosts in parallel.
     pub fn on_all(&self, action: impl Fn(&Host) -> Result<()> + Sync) -> Result<()> {
         in_parallel(&self.hosts, action)
     }
 
-    /// Cuts the power of every host in the same moment.
+    /// Cuts the power of all hosts simultaneously.
     pub fn power_off_all(&self) -> Result<()> {
         self.on_all(Host::power_off)
     }
 
-    /// Host `number`, from 1.
+    /// Returns host `number`, starting at 1.
     ///
     /// # Panics
-    /// When the bed has no such host.
+    /// Panics if the bed has no such host.
     pub fn host(&self, number: usize) -> &Host {
         &self.hosts[number - 1]
     }
 
-    /// All hosts, in order.
+    /// Returns all hosts, in order.
     pub fn hosts(&self) -> &[Host] {
         &self.hosts
     }
 
-    /// The bed's name, which no other bed of this machine has.
+    /// Returns the bed's name, which is unique on this machine.
     pub fn name(&self) -> &str {
         &self.layout.name
     }
 
-    /// The bed's folder on the machine; hosts see it at the same path.
+    /// Returns the bed's directory on the machine. Hosts see it at the same path.
     pub fn dir(&self) -> &PathBuf {
         &self.layout.dir
     }
 
-    /// The namespace of the switch.
+    /// Returns the name of the switch's network namespace.
     pub(crate) fn switch(&self) -> String {
         self.layout.switch()
     }
 
-    /// The address of the switch itself.
+    /// Returns the switch's own address.
     pub fn switch_address(&self) -> String {
         self.layout.switch_address()
     }
 
-    /// Runs a shell command at the switch: a place beside the hosts, for clients and registries.
+    /// Runs a shell command in the switch's network namespace, which serves as an external client of the
+    /// hosts.
     pub fn at_switch(&self, command: &str) -> Result<Output> {
         let net = format!("--net=/run/netns/{}", self.layout.switch());
         run(
@@ -237,13 +247,13 @@ impl Bed {
         )
     }
 
-    /// Cuts all power and removes namespaces and cgroups; the disks stay.
+    /// Powers all hosts off and removes the namespaces and cgroups. The disks are kept.
     pub fn down(&self) -> Result<()> {
         self.power_off_all()?;
         switch::down(&self.layout)
     }
 
-    /// [`Bed::down`], and the disks go too.
+    /// Like [`Bed::down`], but also deletes the disks.
     pub fn purge(&self) -> Result<()> {
         self.down()?;
         remove_dir(&self.layout)
@@ -269,7 +279,7 @@ impl Drop for Bed {
     }
 }
 
-/// Runs `action` for each host in a thread of its own, and returns the first error.
+/// Runs `action` for each host in its own thread, and returns the first error.
 fn in_parallel(hosts: &[Host], action: impl Fn(&Host) -> Result<()> + Sync) -> Result<()> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(|| action(host))).collect();
@@ -278,7 +288,7 @@ fn in_parallel(hosts: &[Host], action: impl Fn(&Host) -> Result<()> + Sync) -> R
     })
 }
 
-/// Removes the beds whose owner has died.
+/// Deletes the beds left behind by dead processes.
 pub fn clean_up_orphans() -> Result<()> {
     let Ok(entries) = std::fs::read_dir(Layout::root()) else {
         return Ok(());
@@ -293,7 +303,8 @@ pub fn clean_up_orphans() -> Result<()> {
     Ok(())
 }
 
-/// `PID START`: a number may be used again, the pair is not. Kept beds say so instead.
+/// Returns the content of the owner file: `PID START_TIME`, which is unique even if the PID is reused, or
+/// `kept` for a persistent bed.
 fn owner(at_drop: AtDrop) -> Result<String> {
     if at_drop == AtDrop::Keep {
         return Ok("kept\n".to_owned());
@@ -309,7 +320,8 @@ fn owner_lives(owner: &str) -> bool {
         .is_some_and(|start| Some(start.as_str()) == words.next())
 }
 
-/// When a process started, in ticks since the machine's boot (field 22 of its stat; the name may hold spaces).
+/// Returns a process's start time in ticks since boot. This is field 22 of its `stat` file, counted from the
+/// end of the process name because the name may contain spaces.
 fn start_of(pid: u32) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, after_name) = stat.rsplit_once(')')?;

@@ -1,5 +1,5 @@
-//! Puts Shoal on hosts the way an operator does: builds the package, unpacks it, runs its `install.sh` on the host.
-//! Nothing reaches a host but what is in the tarball.
+//! Installs Shoal on hosts as an operator would: builds the package, unpacks it and runs its `install.sh`.
+//! Hosts receive only the contents of the tarball.
 
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -9,20 +9,22 @@ use super::host::Host;
 use super::layout::Layout;
 use super::run::{BedError, Output, Result, must};
 
-/// Names a tarball that is there already (set by `deploy/test`, so that not every test target packs one).
+/// Environment variable with the path of a prebuilt tarball. `deploy/test` sets it so that each test target
+/// does not build its own.
 const TARBALL_VARIABLE: &str = "SHOAL_TARBALL";
-/// Up to six hosts copy two hundred megabytes at the same time, on one machine's disk.
+/// Allows for up to six hosts copying 200 MB each to the same disk at once.
 const INSTALL_WITHIN: Duration = Duration::from_secs(180);
 
-/// The package that this process installs, once it is packed. Hosts install at the same time: only one of them packs.
+/// The path of the package, once built. The lock ensures that concurrent installs build it only once.
 static PACKED: Mutex<Option<PathBuf>> = Mutex::new(None);
 
-/// The package of this workspace with debug programs, packed once per process.
+/// Returns the path of this workspace's package. The first call in a process builds it, with debug binaries.
 pub fn tarball() -> Result<PathBuf> {
     packed("--debug")
 }
 
-/// Packs release programs and has [`install`] use them from now on: for benchmarks.
+/// Builds the package with release binaries, for benchmarks. Call this before any [`install`], because a
+/// process builds only one package.
 pub fn pack_release() -> Result<()> {
     packed("").map(drop)
 }
@@ -54,8 +56,8 @@ fn pack(profile: &str) -> Result<PathBuf> {
     Ok(PathBuf::from(last))
 }
 
-/// Unpacks the package into `/root/shoal-package` on `host`. Tests may change everything in it but the programs, which all
-/// hosts share.
+/// Unpacks the package into `/root/shoal-package` on `host`. Tests may modify any file in it except the
+/// binaries, which all hosts share.
 pub fn unpack(host: &Host) -> Result<()> {
     let from = unpacked()?;
     host.sh(&format!(
@@ -71,8 +73,8 @@ pub fn install(host: &Host, arguments: &str) -> Result<Output> {
     host.exec_within(INSTALL_WITHIN, &format!("shoal-package/install.sh {arguments}"))
 }
 
-/// Like [`install`], but the installed programs are scripts that run one shared copy. Copying the debug programs to every host
-/// would be a large part of a test's cost.
+/// Like [`install`], but installs wrapper scripts that run one shared copy of the binaries. Copying the debug
+/// binaries to every host would be a large part of a test's cost.
 pub fn install_shared(host: &Host) -> Result<()> {
     unpack(host)?;
     let install = r#"set -e; cd shoal-package; shared=$(readlink bin); rm bin; mkdir bin
@@ -81,7 +83,8 @@ pub fn install_shared(host: &Host) -> Result<()> {
     host.exec_within(INSTALL_WITHIN, install)?.ok().map(drop)
 }
 
-/// A folder that all hosts see, with what is in the tarball. Once for each tarball: on every host it was a sixth of all work.
+/// Extracts the tarball, once, into a directory that all hosts see, and returns its path. Extracting it on
+/// every host would take about a sixth of the total work.
 fn unpacked() -> Result<String> {
     const UNPACK: &str = r#"set -e; mkdir -p "$2"; exec 9<"$2"; flock 9
         to="$2/$(stat -c %s-%Y "$1")"

@@ -1,5 +1,5 @@
-//! A registry of images beside the hosts, at the switch's address. Plain HTTP, which the bed's Engines accept there;
-//! with a password when asked. It goes with its value.
+//! An image registry on the bed's switch, with optional password authentication. It serves plain HTTP, which
+//! the bed's Engines accept for that subnet.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -8,24 +8,24 @@ use std::time::Duration;
 use super::run::{BedError, Result, describe, must, wait_for, write};
 use super::{Bed, Host};
 
-/// The only user of a registry with a password.
+/// The only user of a password-protected registry.
 pub const USER: &str = "reader";
-/// That user's password.
+/// The password of that user.
 pub const PASSWORD: &str = "letmein";
-/// `PASSWORD` as the registry wants it (bcrypt).
+/// The bcrypt hash of `PASSWORD`.
 const HASH: &str = "$2b$05$/BCErhYYHnue48CqU6daGekxCt0DQiXWXBa8U7yIbHQgrshjgB1nu";
 const START_WITHIN: Duration = Duration::from_secs(60);
 
-/// Who may read and write.
+/// The authentication that a registry requires for pulls and pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Everybody.
+    /// No authentication.
     Open,
     /// [`USER`] with [`PASSWORD`].
     Password,
 }
 
-/// A running registry.
+/// A running registry. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Registry {
     address: String,
@@ -33,7 +33,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Starts a registry on `port` of the bed's switch. Its images lie in the bed's folder.
+    /// Starts a registry on `port` of the bed's switch. It stores its images in the bed's directory.
     pub fn start(bed: &Bed, port: u16, access: Access) -> Result<Self> {
         let dir = bed.dir().join(format!("registry-{port}"));
         let address = format!("{}:{port}", bed.switch_address());
@@ -61,12 +61,12 @@ impl Registry {
         Ok(registry)
     }
 
-    /// `HOST:PORT`, the first part of its images' names.
+    /// Returns `HOST:PORT`, the prefix of the registry's image names.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Pushes an image that `host` has as `image`, and returns its name in this registry.
+    /// Pushes the local image `image` from `host`, and returns its name in this registry.
     pub fn push(&self, host: &Host, image: &str) -> Result<String> {
         let name = format!("{}/{image}", self.address);
         let login = format!(
@@ -83,7 +83,7 @@ impl Registry {
 
 impl Drop for Registry {
     fn drop(&mut self) {
-        // It may have ended by itself; then there is nothing to end.
+        // The process may have exited already.
         let _ended = self.process.kill().and_then(|()| self.process.wait());
     }
 }

@@ -1,4 +1,4 @@
-//! The cached file systems of the test hosts, which `tests/hosts/build` makes from Debian's archive.
+//! The cached root file systems of the test hosts, which `tests/hosts/build` builds from Debian's archive.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,7 @@ pub enum Engine {
 }
 
 impl Engine {
-    /// The Engines of a bed whose test chooses none: a mix, unless `SHOAL_BED_ENGINE` names one version.
+    /// Returns the default Engines of a bed: a mix of versions, unless `SHOAL_BED_ENGINE` selects one.
     pub(super) fn defaults() -> Vec<Self> {
         match std::env::var("SHOAL_BED_ENGINE").as_deref() {
             Err(_) => vec![Self::V26, Self::V28, Self::V20],
@@ -29,7 +29,7 @@ impl Engine {
         }
     }
 
-    /// The `lowerdir` option of the host's root overlay.
+    /// Returns the `lowerdir` option of the host's root overlay.
     pub(super) fn layers(self) -> Result<String> {
         let names: &[&str] = match self {
             Self::Absent => &["base"],
@@ -45,7 +45,7 @@ impl Engine {
         Ok(paths.join(":"))
     }
 
-    /// Flags for `dockerd`. They are not in `daemon.json`, so that tests can replace that file.
+    /// Returns the flags for `dockerd`. They are not in `daemon.json`, so that tests can replace that file.
     pub(super) fn flags(self) -> String {
         let store = match self {
             Self::V28 => " --feature containerd-snapshotter=true",

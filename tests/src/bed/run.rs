@@ -1,82 +1,83 @@
-//! Runs programs of the machine and waits for conditions. Knows nothing about beds: it turns every failure
-//! into an error that shows the command, its exit code and what it printed.
+//! Helpers for running commands on the machine, accessing files and polling for conditions. A failed command
+//! becomes an error that includes its command line, exit code and output.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The first and the longest pause between two polls of [`wait_for`]. Most polls start processes, so fast polling would
-/// take the CPU from the hosts.
+/// Minimum and maximum interval between two polls of [`wait_for`]. Most polls start processes, so fast
+/// polling would take CPU time from the hosts.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_millis(700);
 
-/// What can go wrong on a bed. Each message names the command or the file.
+/// An error from the test bed.
 #[derive(thiserror::Error)]
 pub enum BedError {
-    /// A program of the machine is missing.
+    /// A program could not be started, usually because it is not installed.
     #[error("could not start `{command}`: {source} (is the package installed? see deploy/test)")]
     NotStarted {
-        /// The whole command line.
+        /// The full command line.
         command: String,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// A command ended with another code than 0.
+    /// A command exited with a non-zero code.
     #[error("`{}` ended with {:?}\n{}{}", .0.command, .0.code, .0.stdout, .0.stderr)]
     Failed(Box<Output>),
-    /// A condition did not come true in time.
+    /// Waiting for a condition timed out.
     #[error("waited {within:?} for {what}; last seen: {seen}")]
     Timeout {
-        /// The condition, in words.
+        /// Description of the condition.
         what: String,
-        /// How long was waited.
+        /// The timeout that expired.
         within: Duration,
-        /// What the last look found instead.
+        /// The error from the last poll.
         seen: String,
     },
-    /// A file of the bed could not be read or written.
+    /// A file could not be read or written.
     #[error("{path}: {source}")]
     File {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The bed was asked for something it cannot do.
+    /// Any other failure, such as an invalid request or unexpected output.
     #[error("{0}")]
     Refused(String),
 }
 
-/// A test that returns an error is shown its `Debug`: the same words, line ends kept.
+/// Delegates to `Display`, because a test that returns an error prints its `Debug` form, which would escape
+/// newlines.
 impl std::fmt::Debug for BedError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{self}")
     }
 }
 
-/// What most functions of the bed return.
+/// The result type of the test bed.
 pub type Result<T, E = BedError> = std::result::Result<T, E>;
 
-/// What a finished command left behind.
+/// The exit code and output of a finished command.
 #[derive(Clone, Debug)]
 pub struct Output {
-    /// The command line, for messages.
+    /// The command line, for error messages.
     pub command: String,
-    /// The exit code; `None` when a signal ended it. 124 means that its time was up.
+    /// The exit code, or `None` if the command was killed by a signal. 124 means that it timed out.
     pub code: Option<i32>,
-    /// Standard output, lossily as UTF-8.
+    /// Standard output, decoded lossily as UTF-8.
     pub stdout: String,
-    /// Standard error, lossily as UTF-8.
+    /// Standard error, decoded lossily as UTF-8.
     pub stderr: String,
 }
 
 impl Output {
-    /// True when the command ended with 0.
+    /// Returns whether the exit code is 0.
     pub fn success(&self) -> bool {
         self.code == Some(0)
     }
 
-    /// Standard output without the trailing line end, or [`BedError::Failed`] when the command failed.
+    /// Returns standard output without trailing whitespace, or [`BedError::Failed`] if the command failed.
     pub fn ok(self) -> Result<String> {
         if !self.success() {
             return Err(BedError::Failed(Box::new(self)));
@@ -84,23 +85,23 @@ impl Output {
         Ok(self.stdout.trim_end().to_owned())
     }
 
-    /// Both streams, one after the other: what a person would have seen.
+    /// Returns standard output followed by standard error.
     pub fn text(&self) -> String {
         format!("{}{}", self.stdout, self.stderr)
     }
 }
 
-/// Runs `program args…` to its end, without standard input.
+/// Runs a program to completion, without standard input.
 pub fn run(program: &str, args: &[&str]) -> Result<Output> {
     run_command(Command::new(program).args(args))
 }
 
-/// Like [`run`], and turns a code other than 0 into an error.
+/// Like [`run`], but a non-zero exit code is an error. Returns standard output.
 pub fn must(program: &str, args: &[&str]) -> Result<String> {
     run(program, args)?.ok()
 }
 
-/// Runs a prepared command to its end, without standard input.
+/// Runs a prepared command to completion, without standard input.
 pub(super) fn run_command(command: &mut Command) -> Result<Output> {
     let line = describe(command);
     let out = command
@@ -118,7 +119,7 @@ pub(super) fn run_command(command: &mut Command) -> Result<Output> {
     })
 }
 
-/// The command line as a person would type it.
+/// Formats a command line for error messages. Arguments are not quoted.
 pub(super) fn describe(command: &Command) -> String {
     let mut line = command.get_program().to_string_lossy().into_owned();
     for arg in command.get_args() {
@@ -128,7 +129,8 @@ pub(super) fn describe(command: &Command) -> String {
     line
 }
 
-/// Looks until `look` returns `Ok`, at most `within`. An `Err` of `look` says what it saw instead.
+/// Polls `look` until it returns `Ok` or the timeout `within` expires. The timeout error includes the last
+/// `Err`.
 pub fn wait_for<T>(
     what: &str,
     within: Duration,
@@ -151,7 +153,7 @@ pub fn wait_for<T>(
     }
 }
 
-/// Reads a file of the bed.
+/// Reads a text file. The error includes the path.
 pub(super) fn read(path: &std::path::Path) -> Result<String> {
     std::fs::read_to_string(path).map_err(|source| BedError::File {
         path: path.to_owned(),
@@ -159,7 +161,7 @@ pub(super) fn read(path: &std::path::Path) -> Result<String> {
     })
 }
 
-/// Writes a file of the bed, making its folder.
+/// Writes a file, creating its parent directories.
 pub(super) fn write(path: &std::path::Path, content: impl AsRef<[u8]>) -> Result<()> {
     let failed = |source| BedError::File {
         path: path.to_owned(),
@@ -171,7 +173,7 @@ pub(super) fn write(path: &std::path::Path, content: impl AsRef<[u8]>) -> Result
     std::fs::write(path, content).map_err(failed)
 }
 
-/// Makes a folder of the bed, and those above it.
+/// Creates a directory and its parents.
 pub(super) fn make_dir(path: &std::path::Path) -> Result<()> {
     std::fs::create_dir_all(path).map_err(|source| BedError::File {
         path: path.to_owned(),

@@ -1,11 +1,11 @@
-//! Docker's own Swarm mode on the hosts of a bed, for what runs beside it or is held against it.
+//! Sets up Docker Swarm mode on a bed, for coexistence tests and comparisons.
 
 use super::{Bed, Result};
 
-/// Makes one Swarm of all hosts, the first `managers` of them its managers.
+/// Forms a Swarm of all hosts, with the first `managers` hosts as managers.
 pub fn form(bed: &Bed, managers: usize) -> Result<()> {
     let first = bed.host(1);
-    // Live-restore and Swarm mode exclude each other.
+    // Swarm mode is incompatible with live-restore.
     for host in bed.hosts() {
         host.put("/etc/docker/daemon.json", "{}\n")?;
         host.engine_kill()?;

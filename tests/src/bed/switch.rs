@@ -12,7 +12,8 @@ pub(super) fn up(layout: &Layout) -> Result<()> {
     must("ip", &["netns", "add", &switch])?;
     for command in [
         "link set lo up".to_owned(),
-        // A fixed MAC address, because a bridge otherwise takes the lowest one of its ports and changes with them.
+        // Set a fixed MAC address. By default a bridge uses the lowest address of its ports, which changes as
+        // hosts come and go.
         "link add br0 address 02:5b:00:00:01:00 up type bridge".to_owned(),
         format!("address add {}/24 dev br0", layout.switch_address()),
         format!("address add {NET6}::1/64 dev br0 nodad"),

@@ -1,7 +1,7 @@
 //! A virtual machine with Debian's stock kernel on a bed's switch.
 //!
-//! Bed hosts share the machine's kernel. The VM covers what that kernel may lack: cgroup v2 with the systemd driver,
-//! AppArmor and kernel WireGuard. qemu emulates the CPU in software, so everything in it is slow.
+//! Bed hosts share the machine's kernel. The VM covers features that this kernel may lack: cgroup v2 with the
+//! systemd driver, AppArmor and kernel WireGuard. qemu emulates the CPU in software, so the VM is slow.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -35,7 +35,8 @@ impl Vm {
         let options = "-accel tcg -cpu max -smp 2 -m 2048 -nodefaults -display none -kernel vmlinuz -initrd initrd.img \
                        -drive file=disk.img,format=raw,if=virtio,snapshot=on -device virtio-rng-pci \
                        -netdev tap,id=eth,ifname=vm,script=no,downscript=no -device virtio-net-pci,netdev=eth";
-        // qemu ends with its parent, and so after an hour at the latest, even if this process is killed.
+        // qemu dies with its parent, `timeout`, so it runs for at most an hour even if this process is
+        // killed.
         let mut command = Command::new("timeout");
         command
             .args([
@@ -82,7 +83,7 @@ impl Vm {
         self.exec(command)?.ok()
     }
 
-    /// Like [`Vm::sh`], with a file of the machine as standard input.
+    /// Like [`Vm::sh`], with a local file as standard input.
     pub fn sh_with_input(&self, command: &str, input: &Path) -> Result<String> {
         let (input, ssh) = (input.to_string_lossy(), self.ssh());
         let mut arguments = vec!["-c", r#"exec timeout "$@" <"$0""#, &input];
@@ -91,7 +92,7 @@ impl Vm {
         must("sh", &arguments)
     }
 
-    /// The arguments of `timeout` that run ssh from the switch.
+    /// Returns the arguments for `timeout` that run ssh in the switch's namespace.
     fn ssh(&self) -> Vec<String> {
         let options = "BatchMode=yes ConnectTimeout=30 LogLevel=ERROR StrictHostKeyChecking=no UserKnownHostsFile=/dev/null \
                        ControlMaster=auto ControlPersist=120";

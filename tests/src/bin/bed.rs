@@ -1,4 +1,5 @@
-//! The bed's command line: `cargo bed up 3`, then `cargo bed exec 2 docker ps`, and so on.
+//! Command line for managing a test bed manually, for example `cargo bed up 3` and then `cargo bed exec 2
+//! docker ps`.
 
 use std::process::ExitCode;
 
@@ -12,7 +13,7 @@ use shoal_tests::bed::{Bed, Layout, Output, clean_up_orphans, image, package};
     about = "a bed of several hosts on this machine, each with its own Docker Engine"
 )]
 struct Arguments {
-    /// Which bed; each name is a bed of its own.
+    /// Name of the bed to manage
     #[arg(long, default_value = "bed", global = true)]
     name: String,
     #[command(subcommand)]
@@ -27,42 +28,42 @@ enum Link {
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum With {
-    /// Hosts with an Engine and the test images.
+    /// An Engine and the test images
     Images,
-    /// And with Shoal installed from a fresh package.
+    /// An Engine, the test images, and Shoal from a newly built package
     Shoal,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Raise the bed with hosts 1 to COUNT, or boot what has no power.
+    /// Create the bed with hosts 1 to COUNT, or boot its powered-off hosts
     Up {
         count: usize,
-        /// What to put on every host.
+        /// Software to install on every host
         #[arg(long, value_enum, default_value = "images")]
         with: With,
     },
-    /// Run a command inside a host.
+    /// Run a command on a host
     Exec {
         host: usize,
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
         command: Vec<String>,
     },
-    /// Plug or unplug a host's cable.
+    /// Set a host's network link up or down
     Link { host: usize, state: Link },
-    /// Cut a host's power.
+    /// Cut a host's power
     PowerOff { host: usize },
-    /// Give a host power.
+    /// Power a host on
     Boot { host: usize },
-    /// Cut a host's power and give it back.
+    /// Cut a host's power and boot it again
     Reboot { host: usize },
-    /// Kill a host's Engine with signal 9.
+    /// Kill a host's Engine with SIGKILL
     EngineKill { host: usize },
-    /// Start a host's Engine.
+    /// Start a host's Engine
     EngineStart { host: usize },
-    /// Show the hosts.
+    /// Show the status of all hosts
     Status,
-    /// Cut all power and remove the namespaces; the disks stay unless --purge.
+    /// Power off all hosts and remove the namespaces; add --purge to delete the disks too
     Down {
         #[arg(long)]
         purge: bool,

@@ -1,12 +1,13 @@
-//! A resolver of names for tests: answers each question for addresses that comes by UDP with the one address it was given.
-//! `resolver LISTEN ADDRESS`
+//! A stub DNS server for tests. It answers every A query over UDP with one fixed address.
+//!
+//! Usage: `resolver LISTEN ADDRESS`
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::ExitCode;
 
-/// Largest question that is looked at.
+/// Maximum size of a query, in bytes.
 const QUESTION_MAX: usize = 512;
-/// The part of a message before its question.
+/// Size of the DNS header, in bytes.
 const HEADER: usize = 12;
 
 fn main() -> ExitCode {
@@ -40,7 +41,8 @@ fn serve(listen: SocketAddr, address: Ipv4Addr) -> std::io::Result<()> {
     }
 }
 
-/// The question again, with one record behind it; without, where another kind was asked for.
+/// Builds the response: the question and one A record, or no records for other query types. Returns `None`
+/// for a truncated query.
 fn answer(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
     let labels = query.get(HEADER..)?;
     let end = HEADER + labels.iter().position(|byte| *byte == 0)? + 5;
@@ -49,7 +51,7 @@ fn answer(query: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
     answer[2..4].copy_from_slice(&[0x81, 0x80]);
     answer[6..HEADER].copy_from_slice(&[0, u8::from(is_address), 0, 0, 0, 0]);
     if is_address {
-        // The question's name, an address, for five seconds, four bytes of it.
+        // Pointer to the question's name, type A, class IN, TTL 5 s, data length 4.
         answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
         answer.extend(address.octets());
     }

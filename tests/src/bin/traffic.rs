@@ -1,6 +1,8 @@
-//! Traffic for tests: a server that answers UDP datagrams and TCP lines with who it is and who asked, a client that asks
-//! it, and many clients at once that count what fails. Uses the standard library alone, so that the bed can build it as
-//! one static program for an image that holds nothing else. `USAGE` says how to call it.
+//! Test traffic over UDP and TCP: an echo server that identifies itself and its client, a single client, and
+//! a load generator that counts failed requests. See `USAGE` for the command line.
+//!
+//! Uses only the standard library, so that the bed can compile this file to a static executable for the test
+//! images.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -12,14 +14,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Largest datagram that is asked or answered.
+/// Maximum size of a UDP payload.
 const DATAGRAM_MAX: usize = 65_507;
-/// How long an answer may take, unless `--wait` says otherwise, milliseconds.
+/// Default response timeout (`--wait`).
 const WAIT_MS: u64 = 2_000;
 
-/// How long a client of `load` keeps a connection, unless `--keep` says otherwise, milliseconds.
+/// Default lifetime of a persistent connection of `load` (`--keep`).
 const KEEP_MS: u64 = 500;
-/// Failures that `load` tells in full; the others are only counted.
+/// Maximum number of failures that `load` prints in full. The rest are only counted.
 const TOLD_MAX: usize = 20;
 
 const USAGE: &str = "usage: traffic serve [--udp PORT]... [--tcp PORT]... [--delay MS]
@@ -49,7 +51,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Options by name, each with its values.
+/// The values of each command-line option, by name.
 type Options = BTreeMap<String, Vec<String>>;
 
 fn options(words: &[String]) -> Result<Options, String> {
@@ -80,7 +82,7 @@ fn number(given: &Options, name: &str, unless: u64) -> Result<u64, String> {
     }
 }
 
-/// The host's name and the image's version, as `shoal/web` tells them.
+/// Returns the hostname and the image version, in the same format as `shoal/web`.
 fn who() -> String {
     let name = std::fs::read_to_string("/etc/hostname").unwrap_or_default();
     let version = std::env::var("VERSION").unwrap_or_default();
@@ -111,7 +113,7 @@ fn serve(given: &Options) -> Result<ExitCode, String> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Addresses to serve on, the first that is to be had: of both kinds, and without IPv6 of one.
+/// Returns the addresses to try binding, in order: dual-stack, then IPv4 for hosts without IPv6.
 fn here(port: &str) -> Result<[SocketAddr; 2], String> {
     let port: u16 = port.parse().map_err(|_| format!("{port}: not a port"))?;
     Ok([
@@ -123,7 +125,7 @@ fn here(port: &str) -> Result<[SocketAddr; 2], String> {
 fn answer_datagrams(socket: &UdpSocket) {
     let (who, mut buffer) = (who(), vec![0; DATAGRAM_MAX]);
     loop {
-        // A failed receive is the kernel's word about an earlier answer; the next datagram is another matter.
+        // A receive error concerns an earlier response and does not affect the next datagram.
         let Ok((length, client)) = socket.recv_from(&mut buffer) else {
             continue;
         };
@@ -145,7 +147,7 @@ fn answer_lines(stream: TcpStream, delay: Duration) -> io::Result<()> {
     for line in BufReader::new(stream).lines() {
         let line = line?;
         thread::sleep(delay);
-        // One write: a line that came in two parts would be an answer cut short.
+        // Use a single write, so that a client never receives only part of a response.
         out.write_all(format!("{who} from {client} {line}\n").as_bytes())?;
     }
     Ok(())
@@ -225,7 +227,7 @@ impl Asker {
                 loop {
                     let length = socket.recv(&mut buffer)?;
                     let answer = String::from_utf8_lossy(&buffer[..length]).into_owned();
-                    // The answer to a question that was given up already is nobody's.
+                    // Skip late responses to requests that have already timed out.
                     if answer.split(' ').next_back() == Some(&question.to_string()) {
                         return Ok(answer);
                     }
@@ -243,12 +245,12 @@ impl Asker {
     }
 }
 
-/// Which addresses of a name are called.
+/// Selects one of the addresses that a name resolves to.
 #[derive(Clone, Copy)]
 enum Family {
-    /// The first of IPv4, where there is one.
+    /// The first IPv4 address, or else the first IPv6 address.
     Any,
-    /// The first of IPv6, and no others.
+    /// The first IPv6 address, with no fallback.
     Ipv6,
 }
 
@@ -272,12 +274,12 @@ impl Family {
     }
 }
 
-/// What all clients of a load share.
+/// Settings and counters shared by all clients of `load`.
 struct Load {
     address: String,
     family: Family,
     wait: Duration,
-    /// Time from one question of a client to its next.
+    /// Interval between the requests of one client.
     pause: Duration,
     keep: Duration,
     until: PathBuf,
@@ -285,12 +287,12 @@ struct Load {
     failed: Mutex<Vec<String>>,
 }
 
-/// A connection of a load, and what is worth telling when it fails.
+/// A connection of `load`, with diagnostics to print if it fails.
 struct Held {
     asker: Asker,
-    /// The port that it comes from.
+    /// The local port.
     port: u16,
-    /// Before the first packet: who answers is chosen then.
+    /// Time just before the first packet, which is when the load balancer picks the backend.
     since: Instant,
     since_ms: u128,
     connected_in: Duration,
@@ -320,7 +322,8 @@ fn load(given: &Options) -> Result<ExitCode, String> {
         for client in 0..clients {
             let load = &load;
             scope.spawn(move || {
-                // Clients that start together would stay in step, and leave gaps with no request in flight.
+                // Stagger the clients. Otherwise they would stay in step and leave gaps with no request in
+                // flight.
                 thread::sleep(Duration::from_micros(1_000_000 * client / rate));
                 load.run(if client % 2 == 0 {
                     Duration::ZERO
@@ -346,7 +349,8 @@ fn load(given: &Options) -> Result<ExitCode, String> {
 }
 
 impl Load {
-    /// One client: asks at its pace, from connections that live for `keep`.
+    /// Runs one client, which sends requests at a fixed rate and reconnects once its connection is older than
+    /// `keep`.
     fn run(&self, keep: Duration) {
         let mut held: Option<Held> = None;
         let mut due = Instant::now();
@@ -414,7 +418,7 @@ fn tell(held: Option<Held>) -> String {
     )
 }
 
-/// Milliseconds since 1970, as logs tell time.
+/// Returns Unix time in milliseconds, for correlating failures with logs.
 #[expect(
     clippy::disallowed_methods,
     reason = "a failure is looked up in the logs of the daemons"

@@ -1,4 +1,4 @@
-//! Writes the fixtures of the release that it is built from. `tests/compat/record` runs it.
+//! Writes the compatibility fixtures of the release that it is built from. Run by `tests/compat/record`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,14 +35,15 @@ async fn main() -> Result<()> {
     record_manager(&host.join("locked"), Some(unlock_key.trim())).await
 }
 
-/// The sampler knows nothing about levels.
+/// Replaces a sampled cluster level, which is arbitrary, with the level of this build.
 fn correct_level(object: &mut Object) {
     if let Object::Cluster(cluster) = object {
         Arc::make_mut(cluster).level = LEVEL;
     }
 }
 
-/// Each sampled proposal is followed by a copy without guards, so that its changes are applied too.
+/// Builds the log fixture. Each sampled proposal is followed by a copy without guards, so that its changes
+/// are applied too.
 fn log() -> Result<Log> {
     let (mut state, mut entries) = (State::default(), Vec::new());
     for (number, mut proposal) in Sampler::new(3).cover::<Proposal>().into_iter().enumerate() {
@@ -100,7 +101,7 @@ fn agent_stores() -> Result<Vec<Vec<u8>>> {
     Sampler::new(3).cover().into_iter().map(file).collect()
 }
 
-/// Adds a Raft snapshot to a manager's data directory, and writes the expected state beside it.
+/// Adds a Raft snapshot to a manager's data directory, and writes the resulting state to `expected-state`.
 async fn record_manager(data_dir: &Path, unlock_key: Option<&str>) -> Result<()> {
     let mut config = RaftConfig::new(data_dir.join("manager"));
     config.unlock = unlock_key.map(str::parse).transpose()?;

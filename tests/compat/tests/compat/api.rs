@@ -1,4 +1,5 @@
-//! The gRPC API of a release remains, additions are marked with their level, and old peers receive only values that they know.
+//! Checks gRPC compatibility: released declarations are unchanged, added fields are marked with their level,
+//! and old peers receive only values that they can decode.
 
 use anyhow::Result;
 use prost::Name;
@@ -19,7 +20,7 @@ fn oneof_of(field: &FieldDescriptor) -> Option<String> {
     field.containing_oneof().map(|oneof| oneof.name().to_owned())
 }
 
-/// One line for each method, field and enum value, with everything that generated code depends on.
+/// Returns one line per method, field and enum value, with every property that generated code depends on.
 fn declarations(pool: &DescriptorPool) -> Vec<String> {
     let mut lines = Vec::new();
     for service in pool.services() {
@@ -100,7 +101,8 @@ fn a_field_added_to_a_released_message_has_its_level() -> Result<()> {
     Ok(())
 }
 
-/// The oneof members and enum values in `message` that a peer with the `old` schema would reject. It ignores other new fields.
+/// Returns the oneof members and enum values in `message` that a peer with the `old` schema would reject.
+/// Such a peer ignores other new fields.
 fn unreadable(old: &DescriptorPool, message: &DynamicMessage) -> Vec<String> {
     let released = old
         .get_message_by_name(message.descriptor().full_name())

@@ -1,4 +1,4 @@
-//! The files that a release's programs wrote on a real host open in this build.
+//! Checks that this build can open the files that each release wrote on a real host.
 
 use std::fs;
 use std::path::Path;
@@ -144,7 +144,7 @@ fn a_volume_archive_passes_its_checksum_and_holds_its_file() -> Result<()> {
     Ok(())
 }
 
-/// Starts today's manager on the data of a release, and connects to it.
+/// Starts this build's manager on the data directory of a release, and connects to it.
 async fn start_manager(host: &Path, stop: CancellationToken) -> Result<ControlClient<Channel>> {
     let path = |name: &str| host.join(name).display().to_string();
     let (data, machine_id, socket) = (path("plain"), path("machine-id"), path("manager.sock"));
@@ -217,7 +217,7 @@ async fn a_newer_feature_is_refused_until_the_upgrade_is_finished() -> Result<()
         .await?;
     client.create_service(create(false)).await?;
 
-    // This client announces no level, so an update without the field keeps it.
+    // This client sends no level, so an update that omits the field keeps its value.
     spec.template.container.engine.domain_name.clear();
     spec.template.container.image = "app:2".to_owned();
     let update = wire::UpdateServiceRequest {

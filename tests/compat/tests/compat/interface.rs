@@ -1,4 +1,5 @@
-//! Commands, flags, exit codes and Compose keys of a release remain. `tests/cluster/compat.rs` checks JSON keys and metrics.
+//! Checks that the commands, flags, exit codes and Compose keys of each release are unchanged.
+//! `tests/cluster/compat.rs` checks JSON keys and metrics.
 
 use crate::RELEASES;
 

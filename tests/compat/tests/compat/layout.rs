@@ -1,7 +1,8 @@
-//! A stored type changes only by additions at its end, and each addition is declared in `shoal_proto::level::ADDITIONS`.
+//! Checks that stored types change only by appending members, and that each addition is declared in
+//! `shoal_proto::level::ADDITIONS`.
 //!
-//! Types are matched by where they are used, so a type may be renamed or moved. A field or variant may be renamed in Rust if
-//! `#[serde(rename)]` keeps its stored name.
+//! Types are matched by where they are used, so a type may be renamed or moved. A field or variant may be
+//! renamed in Rust if `#[serde(rename)]` keeps its stored name.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ fn stored_types(release: &Release) -> StoredTypes {
     serde_json::from_slice(&release.bytes("stored-types.json")).expect("the fixture is JSON")
 }
 
-/// Every difference between two sets of types, except for the `declared` additions.
+/// Returns every difference between two sets of types, except for the `declared` additions.
 fn differences(old: &StoredTypes, new: &StoredTypes, declared: &[&Addition]) -> Vec<String> {
     let mut pending: Vec<(&str, &str)> = old
         .roots

@@ -32,7 +32,8 @@ impl Release {
     }
 }
 
-/// Shows the first difference with its surroundings, in which MessagePack's names and strings are readable.
+/// Asserts that the bytes are equal. On failure, prints the context of the first difference, in which
+/// MessagePack's names and strings are readable.
 #[track_caller]
 fn assert_same_bytes(what: &str, found: &[u8], expected: &[u8]) {
     let same = found

@@ -1,4 +1,5 @@
-//! Sampled log entries, snapshots and agent stores decode to the same values, and encode to the same bytes at their level.
+//! Checks that each release's sampled log entries, snapshots and agent stores decode to the same values, and
+//! re-encode to the same bytes at that release's level.
 
 use anyhow::Result;
 use serde::Serialize;
@@ -10,7 +11,7 @@ use shoal_proto::level::{self, Layout};
 
 use crate::{RELEASES, Release, assert_same_bytes};
 
-/// Fails if a newer field has decoded to anything but its default.
+/// Encodes `value` with field names at the release's level. Fails if a newer field has a non-default value.
 fn named(release: &Release, value: &impl Serialize) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     level::encode(&mut bytes, release.level, Layout::Named, value)?;
