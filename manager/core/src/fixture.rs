@@ -1,4 +1,4 @@
-//! Small clusters for the tests of this crate: objects with the defaults an operator would get.
+//! Test fixture that builds small clusters from objects with default settings.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::service::revise::Request;
 use crate::service::{Effect, Planned};
 use crate::state::{Applied, Change, Event, Group, Object, Proposal, State};
 
-/// A local volume of that name, mounted at `/data`.
+/// Returns a mount of the local volume `name` at `/data`.
 pub(crate) fn data(name: &str) -> Mount {
     Mount {
         destination: "/data".to_owned(),
@@ -43,19 +43,19 @@ pub(crate) fn data(name: &str) -> Mount {
     }
 }
 
-/// A state that grows by proposals, with ids and a time of its own.
+/// A cluster state with its own id source and clock.
 pub(crate) struct Fixture {
     pub(crate) state: State,
     pub(crate) ids: IdSource,
     pub(crate) now: Timestamp,
-    /// The state before the last entry, and what that changed.
+    /// The state before the last entry, and that entry's events.
     last: (State, Vec<Event>),
-    /// What was changed since somebody asked.
+    /// Events since the last call to `take_events`.
     events: Vec<Event>,
 }
 
 impl Fixture {
-    /// With a cluster and nothing else.
+    /// Creates a state that contains only the cluster object.
     pub(crate) fn new() -> Self {
         let mut fixture = Self {
             state: State::default(),
@@ -73,7 +73,7 @@ impl Fixture {
         fixture
     }
 
-    /// A stored task, as it is now.
+    /// Returns a copy of a stored task.
     pub(crate) fn read(&self, id: TaskId) -> Task {
         Task::clone(self.state.task(id).unwrap())
     }
@@ -87,17 +87,17 @@ impl Fixture {
         applied
     }
 
-    /// What all entries since the last call changed.
+    /// Returns the events since the previous call.
     pub(crate) fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.events)
     }
 
-    /// What the last entry changed.
+    /// Returns the events of the last entry.
     pub(crate) fn last_events(&self) -> &[Event] {
         &self.last.1
     }
 
-    /// Names of the properties that the last entry broke.
+    /// Returns the names of the invariants that the last entry violated.
     pub(crate) fn violated(&self) -> Vec<&'static str> {
         let (before, events) = (&self.last.0, self.last.1.as_slice());
         let found = invariants::check(&Transition {
@@ -108,7 +108,7 @@ impl Fixture {
         found.into_iter().map(|violation| violation.property).collect()
     }
 
-    /// Names of what a leader would have chosen badly whose step is the last entry.
+    /// Treats the last entry as a leader step, and returns the names of the decision rules that it violated.
     pub(crate) fn chosen_badly(&self) -> Vec<&'static str> {
         let (before, events) = (&self.last.0, self.last.1.as_slice());
         let found = invariants::check_choice(&Transition {
@@ -119,12 +119,13 @@ impl Fixture {
         found.into_iter().map(|violation| violation.property).collect()
     }
 
-    /// Applies groups.
+    /// Applies `groups` as one entry.
     pub(crate) fn groups(&mut self, groups: Vec<Group>) -> Applied {
         self.apply(&Proposal::new(self.now, Cause::default(), groups))
     }
 
-    /// What this operator asks of a service, carried out if it is not refused; the service as it is stored then.
+    /// Plans and applies a service request by the operator `writer`. Returns the stored service and the
+    /// request's effect.
     pub(crate) fn asked<E>(
         &mut self,
         writer: &str,
@@ -145,14 +146,14 @@ impl Fixture {
         Ok((Service::clone(stored), planned.effect))
     }
 
-    /// Applies one group and returns what became of it.
+    /// Applies one group and returns its result.
     pub(crate) fn group(&mut self, build: impl FnOnce(&mut Group)) -> crate::state::GroupResult {
         let mut group = Group::new();
         build(&mut group);
         self.groups(vec![group]).results.remove(0)
     }
 
-    /// Puts an object under its usual guards.
+    /// Writes an object with its usual guards.
     pub(crate) fn put(&mut self, object: impl Into<Object>) {
         let object = object.into();
         self.group(|group| {
@@ -169,7 +170,7 @@ impl Fixture {
         .unwrap();
     }
 
-    /// A ready node with four cores and eight gigabytes.
+    /// Adds a ready node with four cores and 8 GiB of memory.
     pub(crate) fn node(&mut self) -> NodeId {
         let id = self.ids.node(self.now);
         let description = NodeDescription {
@@ -199,7 +200,7 @@ impl Fixture {
         id
     }
 
-    /// Nobody hears a node any more.
+    /// Advances the clock by a second and marks the node down.
     pub(crate) fn lose(&mut self, node: NodeId) {
         self.now = self.now + 1_000;
         let mut status = self.state.node(node).unwrap().status.clone();
@@ -210,7 +211,7 @@ impl Fixture {
         });
     }
 
-    /// Has a node lend countable things: `gpu=a,b,licence=2`.
+    /// Sets the generic resources that a node advertises, such as `gpu=a,b,licence=2`.
     pub(crate) fn lend(&mut self, node: NodeId, things: &str) {
         let mut status = self.state.node(node).unwrap().status.clone();
         status.description.as_mut().unwrap().generic = Some(generic::parse(things).unwrap());
@@ -220,12 +221,12 @@ impl Fixture {
         });
     }
 
-    /// A network with this subnet, or the next free one where that is empty.
+    /// Adds a network with `subnet`, or with the next free subnet if `subnet` is empty.
     pub(crate) fn network(&mut self, name: &str, subnet: &str) -> NetworkId {
         self.network_with(name, subnet, |_| {})
     }
 
-    /// The same, edited before it is made.
+    /// Adds a network after applying `edit` to its spec.
     pub(crate) fn network_with(
         &mut self,
         name: &str,
@@ -247,7 +248,7 @@ impl Fixture {
         id
     }
 
-    /// A replicated service on networks, with its first revision.
+    /// Adds a replicated service attached to `networks`, with its first revision.
     pub(crate) fn service_on(
         &mut self,
         name: &str,
@@ -266,12 +267,12 @@ impl Fixture {
         self.service_with(name, Mode::Replicated { replicas }, template)
     }
 
-    /// A replicated service with its first revision.
+    /// Adds a replicated service with its first revision.
     pub(crate) fn service(&mut self, name: &str, replicas: u64) -> (ServiceId, RevisionId) {
         self.service_with(name, Mode::Replicated { replicas }, TaskTemplate::default())
     }
 
-    /// A service with its first revision.
+    /// Adds a service with its first revision.
     pub(crate) fn service_with(
         &mut self,
         name: &str,
@@ -307,7 +308,7 @@ impl Fixture {
         (id, revision)
     }
 
-    /// One more revision of a service.
+    /// Adds a revision to a service.
     pub(crate) fn revision(&mut self, service: ServiceId, number: u64, template: TaskTemplate) -> RevisionId {
         let id = self.ids.revision(self.now);
         let digest = Digest::of(&number.to_be_bytes());
@@ -322,7 +323,7 @@ impl Fixture {
         id
     }
 
-    /// A task of a replicated service's slot on a node.
+    /// Adds a task in `state` to a slot of a replicated service.
     pub(crate) fn task(
         &mut self,
         service: (ServiceId, RevisionId),
@@ -333,7 +334,7 @@ impl Fixture {
         self.task_with(service, slot, node, |task| task.status.state = state)
     }
 
-    /// An assigned task of a replicated service's slot on a node, edited before it is put.
+    /// Adds an assigned task to a slot of a replicated service, after applying `edit` to it.
     pub(crate) fn task_with(
         &mut self,
         service: (ServiceId, RevisionId),
@@ -364,7 +365,7 @@ impl Fixture {
         id
     }
 
-    /// Binds a slot of a replicated service to the node that holds its data.
+    /// Pins a slot of a replicated service to the node that holds its volumes.
     pub(crate) fn home(&mut self, service: (ServiceId, RevisionId), slot: u64, node: NodeId) {
         self.put(Slot {
             service: service.0,
@@ -380,7 +381,7 @@ impl Fixture {
         });
     }
 
-    /// An update of a service to a revision, begun now.
+    /// Starts a rolling update of a service to the revision `to`.
     pub(crate) fn begin_rollout(&mut self, service: ServiceId, to: RevisionId) {
         let started_at = self.now;
         self.edit_service(service, |service| {
@@ -404,35 +405,32 @@ impl Fixture {
         });
     }
 
-    /// Changes a copy of an object and puts it.
     pub(crate) fn edit_task(&mut self, id: TaskId, edit: impl FnOnce(&mut Task)) {
         let mut task = Task::clone(self.state.task(id).unwrap());
         edit(&mut task);
         self.put(task);
     }
 
-    /// Changes a copy of an object and puts it.
     pub(crate) fn edit_service(&mut self, id: ServiceId, edit: impl FnOnce(&mut Service)) {
         let mut service = Service::clone(self.state.service(id).unwrap());
         edit(&mut service);
         self.put(service);
     }
 
-    /// Changes a copy of an object and puts it.
     pub(crate) fn edit_node(&mut self, id: NodeId, edit: impl FnOnce(&mut Node)) {
         let mut node = Node::clone(self.state.node(id).unwrap());
         edit(&mut node);
         self.put(node);
     }
 
-    /// Changes a copy of an object and puts it.
     pub(crate) fn edit_network(&mut self, id: NetworkId, edit: impl FnOnce(&mut Network)) {
         let mut network = Network::clone(self.state.network(id).unwrap());
         edit(&mut network);
         self.put(network);
     }
 
-    /// Steps `leader` until it decides nothing more. Agents start and stop their tasks at once.
+    /// Runs leader steps until the state stops changing. Simulated agents start and stop their tasks
+    /// immediately.
     pub(crate) fn settle(&mut self, leader: &mut Leader) {
         for _ in 0..100 {
             let step = leader.step(&self.state, &Seen::new(self.now), self.now);
@@ -458,7 +456,7 @@ impl Fixture {
         panic!("the leader does not settle");
     }
 
-    /// The nodes of the running tasks.
+    /// Returns the node of each running task.
     pub(crate) fn running_on(&self) -> Vec<NodeId> {
         let running = self
             .state
@@ -467,7 +465,7 @@ impl Fixture {
         running.filter_map(|task| task.plan.node).collect()
     }
 
-    /// An agent's report, carried out.
+    /// Applies an agent's status report for a task.
     pub(crate) fn report(&mut self, task: TaskId, node: NodeId, state: TaskState, epoch: u64) {
         let status = TaskStatus {
             state,
@@ -483,5 +481,5 @@ impl Fixture {
     }
 }
 
-/// Ends a chain of calls on a group.
+/// Discards the result of a call chain on a group, so that a closure returns `()`.
 pub(crate) fn discard(_: &mut Group) {}

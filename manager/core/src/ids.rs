@@ -1,5 +1,5 @@
-//! The only maker of ids: a seeded source, so that a run can be repeated exactly.
-//! It never reads the system's randomness; the seed comes from outside.
+//! Id generation. All ids come from a seeded random source, so that a run can be reproduced exactly. The
+//! caller supplies the seed; this module never reads the system's entropy.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -9,34 +9,35 @@ use shoal_proto::id::{
 };
 use shoal_proto::time::Timestamp;
 
-/// Of the sixteen characters after the time, the first four count what was made in one millisecond.
+/// Range of the counter. It fills the first four of the 16 base-36 digits after the timestamp, and counts the
+/// ids generated in one millisecond.
 const COUNTS: u64 = 36_u64.pow(4);
 
-/// The other twelve are random: they are what people see as the short id.
+/// Range of the random part. It fills the other twelve digits, which users see as the short id.
 const RANDOMS: u64 = 36_u64.pow(12);
 
-/// Makes ids. Two sources of one seed make the same ids in the same order.
+/// An id generator. Two sources with the same seed generate the same sequence.
 ///
-/// What one source makes in one millisecond is in the order of its making, so that tasks made together lie together in
-/// every table. That is no promise: ids of two sources have no order within a millisecond, nor have those of one source
-/// after more than a million, or when time goes back.
+/// Ids that one source generates in the same millisecond sort in creation order, so tasks created together
+/// are adjacent in every table. Do not rely on this order. It does not hold between sources, beyond about a
+/// million ids in a millisecond, or when the clock goes backwards.
 #[derive(Debug)]
 pub struct IdSource {
     random: StdRng,
-    /// When the last id was made.
+    /// Timestamp of the last id.
     last: Timestamp,
-    /// Ids made at that time.
+    /// Number of ids generated at that timestamp.
     made: u64,
 }
 
 impl IdSource {
-    /// For tests and simulation.
+    /// Creates a source for tests and simulation.
     #[must_use]
     pub fn from_seed(seed: u64) -> Self {
         Self::from_random(StdRng::seed_from_u64(seed))
     }
 
-    /// For a manager, which fills the seed from the system's randomness.
+    /// Creates a source for a manager, which fills `seed` from the system's entropy.
     #[must_use]
     pub fn from_entropy(seed: [u8; 32]) -> Self {
         Self::from_random(StdRng::from_seed(seed))
@@ -50,7 +51,7 @@ impl IdSource {
         }
     }
 
-    /// What follows the time in the next id.
+    /// Returns the part of the next id that follows the timestamp.
     fn rest(&mut self, now: Timestamp) -> u128 {
         if self.last != now {
             (self.last, self.made) = (now, 0);

@@ -1,5 +1,18 @@
-//! The leader's look at a state: what is dirty, the parts that look at it, one after the other, and when to
-//! look again. Nothing that matters lives only here: a new leader finds everything dirty and goes on.
+//! The leader's reconcile step. `Leader::step` takes the current state, and returns the changes to propose
+//! and the time to run again.
+//!
+//! A step has these phases:
+//!
+//! 1. Diff the state against the previous step's state, and mark the affected services, nodes, networks and
+//!    pending tasks as dirty. Expired timers and acknowledged connection drains also mark objects as dirty.
+//! 2. Check node liveness. If a node's state changes, the step ends here.
+//! 3. Run the orchestrator on each dirty service, until the step reaches its size limit.
+//! 4. Run the scheduler on the new tasks, and on the pending tasks that may fit now.
+//! 5. Allocate and release address blocks, then assign overlay numbers.
+//!
+//! Every object that a step changes stays dirty, so a group that hits a conflict is retried. The leader holds
+//! only caches: a new leader diffs against an empty state, finds every object dirty, and continues from
+//! there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,63 +36,66 @@ use crate::scheduler::{self, Nodes};
 use crate::state::{ObjectKey, State};
 use crate::step::Step;
 
-/// Decides for the whole cluster, one step at a time. Caches only: dropping it loses nothing.
+/// The reconciler for the whole cluster. It holds only caches, so dropping it loses no information.
 #[derive(Debug)]
 pub struct Leader {
     ids: IdSource,
+    /// The state that the previous step read.
     looked_at: State,
     liveness: LivenessCache,
+    /// Dirty services.
     services: BTreeSet<ServiceId>,
-    /// Whether anything happened to a task that has a node, or was to.
+    /// Whether an assigned task changed, or the last step proposed such a change.
     has_news: bool,
-    /// Nodes that are to be looked at anew: what is kept of them is not what the state says.
+    /// Nodes with an outdated entry in the scheduler's cache.
     stale: BTreeSet<NodeId>,
-    /// Nodes on which a task gave something back.
+    /// Nodes on which a task released capacity.
     gained: BTreeSet<NodeId>,
     unplaced: BTreeSet<TaskId>,
     newly_unplaced: BTreeSet<TaskId>,
-    /// Tasks that were to get a node in the last step, or to stop, and are counted as if they had.
+    /// Placements and stops that the last step proposed. The scheduler's cache already includes them.
     decided: Vec<(TaskId, NodeId)>,
-    /// Whether a node or a volume changed: that may help any task which waits.
+    /// Whether a node or a volume changed, which may unblock any pending task.
     tries_all: bool,
     tried_all_at: Timestamp,
     waits: BTreeMap<ServiceId, Timestamp>,
-    /// Services whose deployment waits for others: any change may be what they wait for.
+    /// Services that wait for dependencies. They become dirty whenever any service does.
     dependent: BTreeSet<ServiceId>,
     nodes: Nodes,
-    /// Nodes without a number in the overlay.
+    /// Nodes without an overlay number.
     unnumbered: BTreeSet<NodeId>,
+    /// Dirty networks.
     networks: BTreeSet<NetworkId>,
     network_waits: BTreeMap<NetworkId, Timestamp>,
-    /// Tasks on their way out that somebody may still send to, and whose they are.
+    /// Draining tasks that some node has not yet acknowledged, with their services.
     unheard: BTreeMap<TaskId, ServiceId>,
-    /// When an address is free again that some task waits for.
+    /// When an address that a pending task needs leaves quarantine.
     addresses_at: Option<Timestamp>,
 }
 
-/// Whoever waits for a place is tried again after so long, whatever happened: nobody waits for ever for want of news.
+/// Retry interval for all pending tasks, in case a wake-up was missed.
 const TRY_ALL_MS: u64 = 60_000;
 
-/// Which of the tasks that wait for a place a step tries.
+/// The pending tasks that a step tries to schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Tries {
-    /// The new ones.
+    /// Only new tasks.
     New,
-    /// And those whom something that happened to other tasks may have helped.
+    /// New tasks, and those that changes to other tasks may have unblocked.
     Helped,
-    /// All of them.
+    /// All pending tasks.
     All,
 }
 
-/// Whether a step left dirty services to the next.
+/// Whether a step left dirty services for the next step.
 #[derive(Debug, PartialEq, Eq)]
 enum Left {
     Nothing,
     Some,
 }
 
-/// Whether a node is to tasks what it was: a session that begins anew changes its epoch, and nothing that a task could
-/// be placed, moved or given up for.
+/// Returns whether a node is unchanged in every field that affects placement or eviction. A new session, for
+/// example, changes only the epoch.
 fn is_same_to_tasks(was: Option<&Arc<Node>>, is: Option<&Arc<Node>>) -> bool {
     let (Some(was), Some(is)) = (was, is) else {
         return false;
@@ -90,8 +106,8 @@ fn is_same_to_tasks(was: Option<&Arc<Node>>, is: Option<&Arc<Node>>) -> bool {
         && was.status.description == is.status.description
 }
 
-/// Whether a task is what it was, reported in a newer epoch: as all of a node are when its session begins anew, and all
-/// there are once a leader was lost.
+/// Returns whether a task was only reported again, unchanged, in a new epoch. This happens to all tasks of a
+/// node when it reconnects, and to all tasks in the cluster after a leader change.
 fn is_reported_anew(was: Option<&Arc<Task>>, is: Option<&Arc<Task>>) -> bool {
     let (Some(was), Some(is)) = (was, is) else {
         return false;
@@ -108,7 +124,7 @@ fn is_reported_anew(was: Option<&Arc<Task>>, is: Option<&Arc<Task>>) -> bool {
 }
 
 impl Leader {
-    /// A leader that has looked at nothing yet: everything is dirty to it.
+    /// Creates a leader with empty caches. Its first step treats every object as dirty.
     #[must_use]
     pub fn new(ids: IdSource) -> Self {
         Self {
@@ -135,14 +151,16 @@ impl Leader {
         }
     }
 
-    /// Looks at the state and decides. One step is in flight at a time: the next looks at a state in which this
-    /// one's groups were applied, or met a conflict and are decided anew.
+    /// Runs one reconcile step.
+    ///
+    /// Only one step may be in flight. The next call must pass a state in which each of this step's groups
+    /// was either applied or rejected with a conflict. Rejected groups are then recomputed.
     pub fn step(&mut self, state: &State, seen: &Seen, now: Timestamp) -> Step {
         self.notice(state);
         self.wake(now);
         let mut step = self.liveness.decide(state, seen, now);
         if !step.groups.is_empty() {
-            // What follows from it is decided on the state in which it is true.
+            // Commit the node state changes first. The next step handles their consequences.
             step.wake_by(now);
             return step;
         }
@@ -153,7 +171,7 @@ impl Leader {
         }
         self.hear(state, seen);
         let tries = self.tries(now);
-        // Most heartbeats and clocks that wake a leader find nothing changed.
+        // Most wake-ups from heartbeats and timers find no change.
         if tries != Tries::New || !self.is_idle() {
             self.decide((state, seen, now), tries, &mut step);
         }
@@ -164,7 +182,7 @@ impl Leader {
         step
     }
 
-    /// Looks at all that is dirty, and at whom that may help to a place.
+    /// Reconciles the dirty objects and schedules the pending tasks that `tries` selects.
     fn decide(&mut self, (state, seen, now): (&State, &Seen, Timestamp), tries: Tries, step: &mut Step) {
         let mut ids = std::mem::replace(&mut self.ids, IdSource::from_seed(0));
         let mut draft = Draft::new(state, &mut ids, now);
@@ -187,19 +205,20 @@ impl Leader {
         self.number_nodes(state, step);
     }
 
-    /// Marks what changed since the last look.
+    /// Diffs `state` against the previous step's state and marks the changes as dirty.
     fn notice(&mut self, state: &State) {
         let older = std::mem::replace(&mut self.looked_at, state.clone());
         for (task, node) in std::mem::take(&mut self.decided) {
             let task = state.task(task).filter(|task| task.plan.node == Some(node));
             if !task.is_some_and(|task| self.nodes.shows(task)) {
-                // It met a conflict, or went on since. A place that is free again is for whom it was taken from.
+                // The proposal hit a conflict, or the task has changed since. Offer any freed capacity to the
+                // pending tasks.
                 self.stale.insert(node);
                 self.gained.insert(node);
             }
         }
         if state.cluster_spec() != older.cluster_spec() {
-            // How much is remembered of each, for one.
+            // Cluster settings, such as the task history limit, affect every service.
             self.services.extend(state.services().map(|service| service.id));
         }
         self.notice_nodes(state, &older);
@@ -255,7 +274,7 @@ impl Leader {
             return;
         }
         self.tries_all = true;
-        // Once for all of them: a new leader finds every node changed.
+        // Do this once rather than per node, because a new leader sees every node as changed.
         let global = state
             .services()
             .filter(|service| matches!(service.settings.mode, Mode::Global | Mode::GlobalJob));
@@ -284,7 +303,8 @@ impl Leader {
             self.services.insert(task.plan.service);
             self.has_news |= task.plan.node.is_some();
         }
-        // Most reports change nothing of what a node has left. What is forgotten may have failed there.
+        // Most reports do not change a node's free capacity. A deleted task always invalidates the node,
+        // because it may have counted as a failure there.
         if !is.is_some_and(|task| self.nodes.shows(task)) {
             let sides = [was, is].into_iter().flatten();
             self.stale.extend(sides.filter_map(|task| task.plan.node));
@@ -311,7 +331,7 @@ impl Leader {
         }
     }
 
-    /// Whether nothing is left to look at, but for tasks that wait for a place.
+    /// Returns whether there is no work left, apart from tasks that were already pending.
     fn is_idle(&self) -> bool {
         self.services.is_empty()
             && self.networks.is_empty()
@@ -320,7 +340,7 @@ impl Leader {
             && self.gained.is_empty()
     }
 
-    /// Marks services whose wait is over.
+    /// Marks the services and networks with expired timers as dirty.
     fn wake(&mut self, now: Timestamp) {
         let due = self
             .waits
@@ -332,7 +352,8 @@ impl Leader {
         self.networks.extend(due.map(|(network, _)| *network));
     }
 
-    /// Marks services of tasks of which everybody who could send to them knows now that they leave.
+    /// Marks a service as dirty once every node that could route to one of its draining tasks has
+    /// acknowledged the drain.
     fn hear(&mut self, state: &State, seen: &Seen) {
         let known = |id: &TaskId| {
             state
@@ -358,7 +379,7 @@ impl Leader {
         Left::Nothing
     }
 
-    /// Whom something that changed may have helped.
+    /// Returns which pending tasks this step should retry.
     fn tries(&self, now: Timestamp) -> Tries {
         let address = self.addresses_at.is_some_and(|at| at <= now);
         if self.tries_all || address || self.tried_all_at + TRY_ALL_MS <= now {
@@ -370,7 +391,7 @@ impl Leader {
         }
     }
 
-    /// Tries the new tasks and those that wait and may have been helped.
+    /// Schedules the new tasks and the pending tasks that `tries` selects.
     fn schedule(&mut self, draft: &mut Draft<'_>, tries: Tries, looked_at: &BTreeSet<ServiceId>) {
         for (task, node) in draft.take_stopped() {
             self.nodes.change(node, |view| view.stop_wanting(task));
@@ -396,12 +417,13 @@ impl Leader {
             (self.tries_all, self.tried_all_at) = (false, draft.now);
         }
         self.gained.clear();
-        // Whoever lacked an address was tried, unless only the new ones were.
+        // Tasks that lack an address were retried unless only new tasks were tried. In that case, keep the
+        // old timer.
         let before = self.addresses_at.filter(|_| tries == Tries::New);
         self.addresses_at = before.into_iter().chain(draft.pools.frees_at()).min();
     }
 
-    /// Nodes that carry a network have their part of it, others give theirs back after a while.
+    /// Allocates and releases the address blocks of the dirty networks.
     fn keep_blocks(&mut self, draft: &mut Draft<'_>) {
         for network in std::mem::take(&mut self.networks) {
             match draft.pools.keep_blocks(draft.state, draft.now, network) {
@@ -411,7 +433,8 @@ impl Leader {
         }
     }
 
-    /// Comes last: whatever relied on a node as it was is applied before.
+    /// Assigns overlay numbers. Must come last, so that groups guarded by a node's old version are applied
+    /// first.
     fn number_nodes(&self, state: &State, step: &mut Step) {
         match overlay::give(state, &self.unnumbered) {
             Ok(group) => step.push(group),
@@ -419,7 +442,7 @@ impl Leader {
         }
     }
 
-    /// What this step means to change is looked at again: a group may meet a conflict.
+    /// Keeps the objects that this step changes dirty, because their groups may hit a conflict.
     fn remember(&mut self, draft: &mut Draft<'_>) {
         self.has_news = draft.touched_nodes().next().is_some();
         self.services.extend(draft.touched_services());
@@ -429,11 +452,12 @@ impl Leader {
             .extend(unheard.filter_map(|id| Some((id, draft.state.task(id)?.plan.service))));
     }
 
-    /// When to look again for what is decided here; when a node would be missed is not part of it.
+    /// Returns the earliest timer of a service, network or quarantined address. Liveness deadlines are not
+    /// included.
     pub(crate) fn next_look(&self, now: Timestamp) -> Option<Timestamp> {
         let waits = self.waits.values().chain(self.network_waits.values());
         let wait = waits.copied().chain(self.addresses_at).min();
-        // Waits that are over were looked at in this step.
+        // This step has already handled the expired timers.
         wait.map(|at| at.max(now))
     }
 }

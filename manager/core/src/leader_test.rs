@@ -1,4 +1,4 @@
-//! What a leader keeps from step to step is what the state says, whatever happened in between.
+//! Tests of the leader's steps, and that its caches always match the state.
 
 use proptest::prelude::*;
 use shoal_proto::cluster::{Cluster, Restore};
@@ -19,7 +19,7 @@ use crate::scheduler::{Nodes, Suits};
 use crate::state::Change;
 use crate::step::Step;
 
-/// Nodes that would take a task of this content, the emptiest first.
+/// Returns the nodes that can take a task of `template`, least loaded first.
 fn in_order(nodes: &Nodes, service: ServiceId, template: &TaskTemplate) -> Vec<NodeId> {
     let request = Request::of(service, Digest::of(&[]), template);
     let mut order: Vec<NodeId> = Vec::new();
@@ -32,7 +32,7 @@ fn in_order(nodes: &Nodes, service: ServiceId, template: &TaskTemplate) -> Vec<N
     }
 }
 
-/// Of each node: tasks of all services and of this one, failures, and what is free.
+/// Returns, for each node, its task counts (all services and `service`), its failures and its free resources.
 fn told(nodes: &Nodes, service: ServiceId, fixture: &Fixture) -> Vec<(NodeId, [u32; 2], usize, Resources)> {
     let content = Digest::of(&1_u64.to_be_bytes());
     let views = nodes.iter();
@@ -44,7 +44,7 @@ fn told(nodes: &Nodes, service: ServiceId, fixture: &Fixture) -> Vec<(NodeId, [u
     told.collect()
 }
 
-/// Agents do what they are told.
+/// Simulates the agents: moves every assigned task to its desired state.
 fn work(fixture: &mut Fixture) {
     let open = fixture
         .state
@@ -87,7 +87,7 @@ fn fail(fixture: &mut Fixture, nth: usize) {
     });
 }
 
-/// Lets a leader decide until nothing is left to do; its last step.
+/// Runs leader steps until one is empty, and returns that step.
 fn settle(leader: &mut Leader, fixture: &mut Fixture, seen: &Seen) -> Step {
     for _ in 0..20 {
         let step = leader.step(&fixture.state, seen, fixture.now);
@@ -140,7 +140,7 @@ fn a_session_that_begins_anew_gives_a_leader_nothing_to_decide() {
     assert!(leader.services.contains(&web.0));
 }
 
-/// Leader and agents do all there is to do at this moment.
+/// Runs the leader and the agents until they are idle, without advancing the clock.
 fn go_on(fixture: &mut Fixture, leader: &mut Leader) {
     let seen = Seen::new(fixture.now);
     for _ in 0..20 {
@@ -154,14 +154,14 @@ fn go_on(fixture: &mut Fixture, leader: &mut Leader) {
 fn a_slot_that_was_empty_before_an_update_and_finds_no_place_holds_up_no_other() {
     let mut fixture = Fixture::new();
     fixture.node();
-    // There is room for one task.
+    // The node has capacity for one task.
     let mut template = TaskTemplate::default();
     template.resources.reservations.memory_bytes = 5 << 30;
     let (web, _) = fixture.service_with("web", Mode::Replicated { replicas: 2 }, template.clone());
     fixture.edit_service(web, |web| web.settings.restart.condition = RestartCondition::None);
     let mut leader = Leader::new(IdSource::from_seed(5));
     go_on(&mut fixture, &mut leader);
-    // Its slot stays empty, and the other one gets the room.
+    // The failed task's slot stays empty, and the other slot gets the capacity.
     fail(&mut fixture, 0);
     go_on(&mut fixture, &mut leader);
     "app:2".clone_into(&mut template.container.image);
@@ -212,7 +212,7 @@ proptest! {
             }
             let mut groups = leader.step(&fixture.state, &seen, fixture.now).groups;
             if which % 3 == 0 && !groups.is_empty() {
-                // One of them meets a conflict.
+                // Drop one group to simulate a conflict.
                 groups.remove(which % groups.len());
             }
             fixture.groups(groups);

@@ -1,4 +1,5 @@
-//! A network as it is made: with its subnet, and never changed afterwards.
+//! Network creation. A network gets its subnet when it is created, and its spec and subnet never change
+//! afterwards.
 
 use shoal_proto::id::{NetworkId, StackId};
 use shoal_proto::network::{INGRESS_NAME, Network, NetworkSpec};
@@ -7,10 +8,11 @@ use crate::allocator::{overlay, subnet};
 use crate::plan::{Ground, Refused};
 use crate::state::{State, fold_name};
 
-/// A new network with its subnet.
+/// Validates `spec` and builds a new network with its subnet.
 ///
 /// # Errors
-/// When the name is reserved, or there is no such subnet to be had.
+/// Fails if the name is reserved, if no suitable subnet is available, or if the network is encrypted and the
+/// overlay subnet is too small.
 pub fn made(
     state: &State,
     id: NetworkId,
@@ -33,7 +35,7 @@ pub fn made(
     })
 }
 
-/// What is different, in the words of a Compose file.
+/// Returns the Compose keys of the fields in which two specs differ.
 pub(crate) fn differences(one: &NetworkSpec, other: &NetworkSpec) -> Vec<&'static str> {
     let all = [
         ("name", one.name != other.name),

@@ -1,5 +1,5 @@
-//! A state to measure on: nodes of five sizes, services of any content, tasks that wait for a node, and a ring of
-//! events as every manager has one. Measures nothing.
+//! Benchmark fixture. Builds a state with nodes of five sizes, services and pending tasks, and records its
+//! events in a watch ring as a manager does.
 
 use shoal_core::ids::IdSource;
 use shoal_core::service::Planned;
@@ -17,14 +17,14 @@ use shoal_proto::service::{Mode, Service, ServiceSettings, ServiceSpec, SlotKey,
 use shoal_proto::task::{DesiredState, Task, TaskPlan, TaskState, TaskStatus};
 use shoal_proto::time::Timestamp;
 
-/// Billionths.
+/// One CPU core in nano CPUs.
 pub(crate) const CORE: u64 = 1_000_000_000;
-/// Cores of the nodes; each has four gibibytes of memory for one core.
+/// Core counts of the five node sizes. A node has 4 GiB of memory per core.
 const CORES: [u64; 5] = [4, 8, 16, 32, 64];
-/// Zones the nodes are in, as many as SwarmKit was measured with.
+/// Number of zones, the same as in the SwarmKit measurements.
 const ZONES: usize = 8;
 
-/// A state that grows by proposals, with ids and a time of its own.
+/// A cluster state with its own id source and clock.
 pub(crate) struct Bench {
     pub(crate) state: State,
     pub(crate) ids: IdSource,
@@ -33,7 +33,7 @@ pub(crate) struct Bench {
 }
 
 impl Bench {
-    /// With so many nodes and nothing else.
+    /// Creates a cluster with `nodes` nodes and no services.
     pub(crate) fn new(nodes: usize) -> Self {
         let mut bench = Self {
             state: State::default(),
@@ -41,7 +41,7 @@ impl Bench {
             now: Timestamp::from_ms(1_000_000_000),
             ring: Ring::new(0, WATCH_EVENTS_MAX),
         };
-        // No cluster has numbers in the overlay for more: they are measured without one.
+        // Larger clusters would run out of overlay numbers, so they are measured without a cluster object.
         if nodes <= usize::from(OVERLAY_NUMBER_MAX) {
             let id = bench.ids.cluster(bench.now);
             bench.apply(vec![put(Cluster::founded(
@@ -57,7 +57,8 @@ impl Bench {
         bench
     }
 
-    /// Sizes, zones, processors and disks in every combination.
+    /// Builds a node. Consecutive numbers cycle through every combination of size, zone, architecture and
+    /// disk type.
     fn node(&mut self, number: usize) -> Node {
         let cores = CORES[number % CORES.len()];
         let rest = number / CORES.len();
@@ -96,7 +97,8 @@ impl Bench {
         }
     }
 
-    /// Applies groups as one entry: indexes, events and all. Nobody else writes, so that none meets a conflict.
+    /// Applies `groups` as one log entry, including index updates and events. Panics on a conflict, because
+    /// there is no other writer.
     pub(crate) fn apply(&mut self, groups: Vec<Group>) {
         let proposal = Proposal::new(self.now, Cause::default(), groups);
         let applied = self.state.apply(self.state.index() + 1, &proposal);
@@ -108,7 +110,7 @@ impl Bench {
         self.ring.push(applied.index, Default::default(), applied.events);
     }
 
-    /// What happened since an index.
+    /// Returns the events after `index`.
     pub(crate) fn events_since(&self, index: u64) -> Vec<Event> {
         match self.ring.since(index, &Interest::default()) {
             Since::Events { events, .. } => events.into_iter().map(|(_, event)| event).collect(),
@@ -116,7 +118,7 @@ impl Bench {
         }
     }
 
-    /// Carries out what an operator asks of a service.
+    /// Applies an operator request and returns the resulting service.
     pub(crate) fn ask(
         &mut self,
         ask: impl FnOnce(&mut Request<'_>) -> Result<Planned, ReviseError>,
@@ -133,7 +135,7 @@ impl Bench {
         planned.service
     }
 
-    /// A service of this content.
+    /// Creates a service from `template`.
     pub(crate) fn service(&mut self, name: String, mode: Mode, template: TaskTemplate) -> Service {
         let mut spec = ServiceSpec {
             name,
@@ -145,7 +147,7 @@ impl Bench {
         self.ask(|request| revise::create(request, spec, None))
     }
 
-    /// Tasks in all slots of a new service that wait for a node.
+    /// Creates a pending task in every slot of a new service.
     pub(crate) fn waiting(&mut self, service: &Service) -> Vec<TaskId> {
         let Mode::Replicated { replicas } = service.settings.mode else {
             return Vec::new();
@@ -157,7 +159,7 @@ impl Bench {
         ids
     }
 
-    /// A new task of a slot: it runs where it has a node, and else waits for one.
+    /// Builds a task for a slot: running on `node`, or unscheduled if `node` is `None`.
     pub(crate) fn task(&mut self, service: &Service, slot: u64, node: Option<NodeId>) -> Task {
         let slot = SlotKey::Number(slot);
         let plan = TaskPlan {
@@ -181,7 +183,7 @@ impl Bench {
     }
 }
 
-/// A group that writes one object.
+/// Returns a group that writes one object.
 pub(crate) fn put(object: impl Into<Object>) -> Group {
     let mut group = Group::new();
     group.put(object);

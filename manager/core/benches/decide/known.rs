@@ -1,38 +1,41 @@
-//! What our figures are held against: SwarmKit's of the same shapes, and what this project asks for.
+//! Reference figures: SwarmKit's results on the same workloads, and this project's performance targets.
 //!
-//! SwarmKit 3e72cb64, the best of three runs on two idle cores, with its store in memory and without Raft, as noted
-//! in `reference/scale-and-reliability.md`: 2.1 its own benchmark, 2.2 deciding apart from committing, 2.4 memory.
+//! The SwarmKit figures are for commit 3e72cb64, with an in-memory store and without Raft. Each is the best
+//! of three runs on two idle cores, unless noted otherwise. They come from SwarmKit's own benchmark, from
+//! timing scheduling and committing separately, and from a memory measurement.
 
 use crate::table::What;
 
-/// Per second, in milliseconds or in bytes, as the line is.
+/// Reference figures for one metric, in the metric's unit (per second, milliseconds or bytes).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Known {
     pub(crate) swarmkit: Option<f64>,
-    /// The least that will do.
+    /// The worst acceptable result.
     pub(crate) must: Option<f64>,
-    /// What is aimed at.
+    /// The target result.
     pub(crate) aim: Option<f64>,
 }
 
 impl Known {
-    /// What is known of a cluster of so many nodes. Where SwarmKit was not measured in such a shape there is nothing.
+    /// Returns the reference figures for a cluster of `nodes` nodes. `swarmkit` is `None` if SwarmKit was not
+    /// measured on this workload.
     pub(crate) fn of(what: What, nodes: usize) -> Self {
-        // Zero stands for none.
+        // Zero means no figure.
         let (swarmkit, must, aim) = match (what, nodes) {
-            // Measured beside other work; with the commit, on an idle machine, it was no faster.
+            // Measured on a busy machine. The run on an idle machine, which included the commit, was no
+            // faster.
             (What::OneOff, 1_000) => (10_300.0, 200_000.0, 500_000.0),
             (What::OneOffCommitted, 1_000) => (10_200.0, 200_000.0, 500_000.0),
             (What::OneOff | What::OneOffCommitted, 10_000) => (1_500.0, 150_000.0, 400_000.0),
-            // A thousand tasks; of a hundred thousand it placed 30 a second.
+            // Measured with 1,000 tasks. With 100,000 tasks SwarmKit placed 30 per second.
             (What::OneOff | What::OneOffCommitted, 100_000) => (74.0, 0.0, 0.0),
             (What::Grouped, 1_000) => (197_000.0, 0.0, 0.0),
             (What::Grouped, 10_000) => (58_000.0, 600_000.0, 1_500_000.0),
-            // A hundred services, beside other work.
+            // Measured with 100 services on a busy machine.
             (What::Grouped, 100_000) => (28_000.0, 0.0, 0.0),
             (What::Spread, 1_000) => (92_000.0, 0.0, 0.0),
             (What::SpreadCommitted, 1_000) => (15_700.0, 0.0, 0.0),
-            // SwarmKit's tasks were there already: making them is not in its figure.
+            // SwarmKit's figures exclude task creation.
             (What::GroupedCommitted | What::Led, 1_000) => (17_600.0, 180_000.0, 300_000.0),
             (What::GroupedCommitted | What::Led, 10_000) => (16_500.0, 0.0, 0.0),
             (What::GroupedCommitted | What::Led, 100_000) => (10_600.0, 0.0, 0.0),

@@ -1,5 +1,5 @@
-//! The whole leader: from services to committed tasks, one change in a large state, what a step costs that has little
-//! to do, and the memory that the tasks take.
+//! Benchmarks of the whole leader: throughput from new services to committed tasks, the latency of one change
+//! in a large state, the cost of a nearly idle step, and memory per task.
 
 use std::time::{Duration, Instant};
 
@@ -17,24 +17,25 @@ use crate::bench::Bench;
 use crate::place::{REPLICAS, SERVICES, small};
 use crate::table::{Row, What};
 
-/// Something that happens to a cluster, the so many-th time.
+/// Applies one change to the cluster. The second argument is the round number.
 type Story = fn(&mut Lead, usize);
 
-/// Changes of each kind; the median counts.
+/// Repetitions of each change. The median is reported.
 const ROUNDS: usize = 50;
-/// Larger clusters are measured without global services: making their tasks takes too long.
+/// Larger clusters are measured without global services, because creating their tasks takes too long.
 const GLOBAL_NODES_MAX: usize = 1_000;
-/// After which nothing is watched any more.
+/// Long enough for every monitor period to expire.
 const HOUR_MS: u64 = 3_600_000;
 
-/// A leader, and what it leads.
+/// A leader and its cluster.
 struct Lead {
     bench: Bench,
     leader: Leader,
     seen: Seen,
 }
 
-/// Everything of one cluster. It goes first: the memory of whatever was there before would be used again.
+/// Runs all leader benchmarks on one cluster. Must run before the other benchmarks, because reusing the
+/// memory that they free would distort the memory figure.
 pub(crate) fn lead(nodes: usize) -> Vec<Row> {
     let mut lead = Lead::new(nodes);
     for number in 0..SERVICES {
@@ -89,7 +90,7 @@ impl Lead {
         lead
     }
 
-    /// Every node has just spoken.
+    /// Opens a new session for every node.
     fn hear(&mut self) {
         let now = self.bench.now;
         self.seen = Seen::new(now);
@@ -99,7 +100,7 @@ impl Lead {
         }
     }
 
-    /// Steps until nothing is left to decide, each committed before the next; how long they took.
+    /// Runs and commits leader steps until one is empty. Returns the elapsed time.
     fn rest(&mut self) -> Duration {
         let began = Instant::now();
         loop {
@@ -111,7 +112,7 @@ impl Lead {
         }
     }
 
-    /// What a change costs with all that follows from it.
+    /// Returns the median time to apply `change` and all the steps that follow from it.
     fn median(&mut self, change: fn(&mut Self, usize)) -> Duration {
         let mut spent = Vec::with_capacity(ROUNDS);
         for round in 0..ROUNDS {
@@ -124,7 +125,7 @@ impl Lead {
         spent[ROUNDS / 2]
     }
 
-    /// The agents say that all tasks run, and an hour passes.
+    /// Reports every task as running, then advances the clock by an hour.
     fn run_all(&mut self) {
         let now = self.bench.now;
         let tasks: Vec<TaskId> = self.bench.state.tasks().map(|task| task.id).collect();
@@ -134,7 +135,7 @@ impl Lead {
                 let status = TaskStatus {
                     state: TaskState::Running,
                     since: now,
-                    // Like the Engine's.
+                    // As long as a real container id.
                     container: Some("5".repeat(64).as_str().into()),
                     ..task.status.clone()
                 };
@@ -142,7 +143,8 @@ impl Lead {
             });
             let reports = reports.collect();
             self.bench.apply(reports);
-            // As in a manager. A leader that slept through all of them would hold every task as it was before.
+            // Step after each batch, as a manager does. Otherwise the leader's previous state would keep the
+            // old version of every task in memory.
             self.rest();
         }
         self.bench.now = now + HOUR_MS;
@@ -156,7 +158,7 @@ impl Lead {
         self.bench.ask(|request| revise::scale(request, id, REPLICAS + 1));
     }
 
-    /// An agent has something new to say of a task.
+    /// Reports a new status message for one task.
     fn report(&mut self, round: usize) {
         let task = self.bench.state.tasks().nth(round);
         let task = task.expect("there are so many");
@@ -168,7 +170,7 @@ impl Lead {
         self.bench.apply(vec![report]);
     }
 
-    /// A node's session begins anew: nothing of the node changes but its epoch.
+    /// Opens a new session for one node, which changes only the node's epoch.
     fn session(&mut self, round: usize) {
         let now = self.bench.now;
         let node = self.bench.state.nodes().nth(round).expect("there are so many");
@@ -195,7 +197,7 @@ fn reported(task: &Task, status: TaskStatus) -> Group {
     group
 }
 
-/// Memory of this process, as Linux counts it.
+/// Returns the resident set size of this process.
 fn resident_bytes() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").expect("Linux tells every process of itself");
     let mut lines = status.lines();

@@ -1,5 +1,8 @@
-//! How fast the core decides, as a table beside SwarmKit's figures. What it decides is checked, how fast is not.
-//! Other sizes than 1,000 and 10,000 nodes, and some of the measures alone: `cargo bench -p shoal-core -- 100000 grouped`.
+//! Benchmarks of the scheduler and the leader, printed as a table next to SwarmKit's figures. An incorrect
+//! decision fails the run; a slow one does not.
+//!
+//! The default cluster sizes are 1,000 and 10,000 nodes. Arguments select other sizes and individual
+//! benchmarks: `cargo bench -p shoal-core -- 100000 grouped`.
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures time")]
 
 mod bench;
@@ -15,17 +18,17 @@ use std::process::Command;
 use mimalloc::MiMalloc;
 use table::Row;
 
-/// As the manager has it.
+/// The same allocator as the manager uses.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// The best of so many counts, as of SwarmKit's figures: one run on a shared machine may take twice as long as the next.
+/// Runs per benchmark. The best is reported, as for SwarmKit, because run times on a shared machine vary by a
+/// factor of two.
 const RUNS: usize = 3;
 
-/// Its name, and what measures it in a cluster of so many nodes.
+/// A benchmark's name, and the function that runs it for a given number of nodes.
 type Measure = (&'static str, fn(usize) -> Vec<Row>);
 
-/// What is measured of a cluster of so many nodes.
 const MEASURES: [Measure; 6] = [
     ("lead", lead::lead),
     ("one-off", place::one_off),
@@ -35,7 +38,7 @@ const MEASURES: [Measure; 6] = [
     ("nothing", place::nothing),
 ];
 
-/// These measures, or all of them where none is named.
+/// Runs the named benchmarks, or all of them if `names` is empty.
 fn measure(nodes: usize, names: &[String]) {
     table::print_head(nodes);
     let is_named = |name: &str| names.is_empty() || names.iter().any(|wanted| wanted == name);
@@ -54,7 +57,7 @@ fn measure(nodes: usize, names: &[String]) {
 
 fn main() {
     let (mut sizes, mut names) = (Vec::<usize>::new(), Vec::new());
-    // Cargo says `--bench`.
+    // Cargo passes `--bench`.
     for word in std::env::args().skip(1).filter(|word| !word.starts_with('-')) {
         match word.parse() {
             Ok(size) => sizes.push(size),
@@ -70,7 +73,7 @@ fn main() {
     if let [nodes] = sizes[..] {
         return measure(nodes, &names);
     }
-    // Each in a process of its own, which finds no memory that another left.
+    // Run each size in its own process, so that it cannot reuse memory freed by the previous size.
     let program = std::env::current_exe().expect("a running program has a file");
     for nodes in sizes {
         let ended = Command::new(&program)

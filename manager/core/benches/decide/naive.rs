@@ -1,5 +1,6 @@
-//! The plainest way to choose a node for a task of a service with no other: ask every node, and take the one with the
-//! fewest tasks. What the scheduler chose is held against it; all they share is how constraints are read.
+//! Brute-force reference scheduler for single-task services. It scans all nodes and picks the feasible node
+//! with the fewest tasks. The real scheduler's placements are compared with it; the two share only the
+//! constraint code.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +13,13 @@ use shoal_proto::resources::Resources;
 use shoal_proto::service::TaskTemplate;
 use shoal_proto::task::Task;
 
-/// Choices that are compared in one run.
+/// Number of placements compared per run.
 pub(crate) const SAMPLES: usize = 1_000;
 
-/// The nodes, counted task by task.
+/// Tracks the free resources and the task count of each node.
 pub(crate) struct Naive {
     hosts: BTreeMap<NodeId, Host>,
-    /// Every so manieth choice is compared.
+    /// Sampling interval, in placements.
     every: usize,
     seen: usize,
 }
@@ -30,7 +31,7 @@ struct Host {
 }
 
 impl Naive {
-    /// Before so many tasks get their nodes.
+    /// Creates a reference scheduler for a run that will place `tasks` tasks.
     pub(crate) fn new(state: &State, tasks: usize) -> Self {
         let host = |node: &Arc<Node>| {
             let known = node.status.description.as_ref();
@@ -52,10 +53,10 @@ impl Naive {
         naive
     }
 
-    /// Follows the choices of one round, and makes some of them itself.
+    /// Records the placements of one round, and asserts that the sampled ones match the brute-force choice.
     pub(crate) fn follow(&mut self, state: &State, round: &[TaskId]) {
         let mut tasks: Vec<&Arc<Task>> = round.iter().filter_map(|id| state.task(*id)).collect();
-        // The order in which they are placed.
+        // The scheduler places tasks in this order.
         tasks.sort_by_key(|task| task.plan.service);
         for task in tasks {
             if self.seen.is_multiple_of(self.every) {
@@ -68,7 +69,7 @@ impl Naive {
         }
     }
 
-    /// How many choices were compared.
+    /// Returns the number of placements compared so far.
     pub(crate) fn compared(&self) -> usize {
         self.seen.div_ceil(self.every)
     }

@@ -1,5 +1,5 @@
-//! The scheduler alone, as SwarmKit's is measured: tasks are there and wait for a node. They get it in rounds as large
-//! as a leader's, each of which is committed to the state before the next.
+//! Benchmarks of the scheduler alone, comparable to SwarmKit's. Existing pending tasks are placed in rounds
+//! the size of a leader step, and each round is committed before the next.
 
 use std::time::{Duration, Instant};
 
@@ -14,16 +14,16 @@ use crate::naive::{Naive, SAMPLES};
 use crate::shapes;
 use crate::table::{Row, What};
 
-/// Tasks of one service each, as in SwarmKit's own benchmark of a thousand nodes.
+/// Number of single-task services, as in SwarmKit's own 1,000-node benchmark.
 const ONE_OFF: usize = 10_000;
-/// Tasks that are refused: each looks at every node.
+/// Number of unschedulable tasks. Each one scans every node.
 const REFUSED: usize = 200;
-/// Services of a hundred tasks.
+/// Number of services in the grouped benchmarks.
 pub(crate) const SERVICES: u64 = 1_000;
-/// Tasks of each.
+/// Replicas of each of these services.
 pub(crate) const REPLICAS: u64 = 100;
 
-/// How long it took to choose the nodes, and to commit what was chosen.
+/// Time spent choosing nodes and committing the result.
 #[derive(Default)]
 struct Spent {
     decided: Duration,
@@ -39,7 +39,7 @@ impl Spent {
     }
 }
 
-/// One task each of many services, all of which find a node.
+/// Measures many single-task services, all of which can be placed.
 pub(crate) fn one_off(nodes: usize) -> Vec<Row> {
     let mut bench = Bench::new(nodes);
     let tasks = singles(&mut bench, shapes::shuffled(ONE_OFF, u64::MAX));
@@ -47,7 +47,7 @@ pub(crate) fn one_off(nodes: usize) -> Vec<Row> {
     spent.rows((What::OneOff, What::OneOffCommitted), tasks.len())
 }
 
-/// The same on nodes of which each has less than two cores left.
+/// Measures single-task services on nodes that each have less than two cores free.
 pub(crate) fn nearly_full(nodes: usize) -> Vec<Row> {
     let mut bench = Bench::new(nodes);
     fill(&mut bench);
@@ -56,7 +56,7 @@ pub(crate) fn nearly_full(nodes: usize) -> Vec<Row> {
     spent.rows((What::NearlyFull, What::NearlyFullCommitted), tasks.len())
 }
 
-/// The same where each asks for more than any node has: what is measured is how soon all know why they wait.
+/// Measures single-task services that fit on no node: the time until every task has a pending reason.
 pub(crate) fn nothing(nodes: usize) -> Vec<Row> {
     let mut bench = Bench::new(nodes);
     let mut templates = shapes::shuffled(REFUSED, u64::MAX);
@@ -75,13 +75,13 @@ pub(crate) fn nothing(nodes: usize) -> Vec<Row> {
     spent.rows((What::Nothing, What::NothingCommitted), tasks.len())
 }
 
-/// A thousand services of a hundred tasks.
+/// Measures 1,000 services of 100 tasks.
 pub(crate) fn grouped(nodes: usize) -> Vec<Row> {
     let (spent, tasks) = services(nodes, &[]);
     spent.rows((What::Grouped, What::GroupedCommitted), tasks)
 }
 
-/// The same, each spread over the zones.
+/// Measures 1,000 services of 100 tasks, each spread across the zones.
 pub(crate) fn spread(nodes: usize) -> Vec<Row> {
     let (spent, tasks) = services(nodes, &["node.labels.zone"]);
     spent.rows((What::Spread, What::SpreadCommitted), tasks)
@@ -104,7 +104,7 @@ fn services(nodes: usize, spread: &[&str]) -> (Spent, usize) {
     (spent, tasks.len())
 }
 
-/// The content of a service of which a thousand nodes hold a hundred thousand tasks.
+/// Returns a template small enough for 100,000 tasks to fit on 1,000 nodes.
 pub(crate) fn small(number: u64) -> TaskTemplate {
     let mut template = TaskTemplate::default();
     let reservations = &mut template.resources.reservations;
@@ -113,7 +113,7 @@ pub(crate) fn small(number: u64) -> TaskTemplate {
     template
 }
 
-/// A service of one task for each content.
+/// Creates a service with one pending task for each template.
 fn singles(bench: &mut Bench, templates: Vec<TaskTemplate>) -> Vec<TaskId> {
     let mut tasks = Vec::with_capacity(templates.len());
     for (number, template) in templates.into_iter().enumerate() {
@@ -123,7 +123,7 @@ fn singles(bench: &mut Bench, templates: Vec<TaskTemplate>) -> Vec<TaskId> {
     tasks
 }
 
-/// Every node runs a task that leaves less than two cores and two gibibytes.
+/// Runs a task on every node that leaves less than two cores and 2 GiB free.
 fn fill(bench: &mut Bench) {
     let nodes: Vec<_> = bench.state.nodes().cloned().collect();
     for (number, node) in (0_u64..).zip(nodes) {
@@ -150,7 +150,7 @@ fn place_as_naive(bench: &mut Bench, tasks: &[TaskId]) -> Spent {
     spent
 }
 
-/// Places tasks. What comes of it is held against the invariants at the end, and given to `look` after each round.
+/// Places `tasks`, calls `look` after each round, and checks the invariants at the end.
 fn place(bench: &mut Bench, tasks: &[TaskId], mut look: impl FnMut(&Bench, &[TaskId])) -> Spent {
     let first = bench.state.clone();
     let mut nodes = Nodes::of(&first);

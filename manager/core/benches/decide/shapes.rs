@@ -1,5 +1,5 @@
-//! What one-off tasks ask for: every combination of reservation, constraint and platform, in a random order that is
-//! the same in every run.
+//! Task templates for the single-task benchmarks: every combination of reservation, constraint and platform,
+//! shuffled with a fixed seed.
 
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -8,7 +8,7 @@ use shoal_proto::service::{Platform, TaskTemplate};
 
 use crate::bench::CORE;
 
-/// Thousandths of a core, and mebibytes.
+/// Pairs of millicores and MiB.
 const RESERVATIONS: [(u64, u64); 10] = [
     (50, 32),
     (100, 64),
@@ -22,7 +22,7 @@ const RESERVATIONS: [(u64, u64); 10] = [
     (2_000, 1_024),
 ];
 
-/// An eighth, a third or most of the nodes.
+/// Constraints that match from an eighth of the nodes to all of them.
 const CONSTRAINTS: [&str; 6] = [
     "",
     "node.labels.zone==z1",
@@ -34,10 +34,10 @@ const CONSTRAINTS: [&str; 6] = [
 
 const PLATFORMS: [&[&str]; 4] = [&[], &["amd64"], &["arm64"], &["amd64", "arm64"]];
 
-/// How many there are.
+/// Number of distinct templates.
 const SHAPES: usize = RESERVATIONS.len() * CONSTRAINTS.len() * PLATFORMS.len();
 
-/// Contents of so many tasks, none of which reserves more than so many thousandths of a core.
+/// Returns `tasks` templates, each reserving at most `thousandths_max` millicores.
 pub(crate) fn shuffled(tasks: usize, thousandths_max: u64) -> Vec<TaskTemplate> {
     let mut shapes = Vec::with_capacity(SHAPES);
     let reservations = RESERVATIONS.iter();

@@ -1,11 +1,11 @@
-//! What is measured, in words, and one line for each figure: ours, SwarmKit's, how many times better ours is, and what
-//! this project asks for.
+//! Prints the results table. Each row has Shoal's figure, SwarmKit's figure, their ratio and the project's
+//! targets.
 
 use std::time::Duration;
 
 use crate::known::Known;
 
-/// What a line tells.
+/// The metric that a row reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum What {
     OneOff,
@@ -28,7 +28,7 @@ pub(crate) enum What {
     Resident,
 }
 
-/// In what a figure is told. Of the first more is better, of the others less.
+/// The unit of a metric. Higher is better for `PerSecond`, and lower for the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Unit {
     PerSecond,
@@ -36,7 +36,7 @@ enum Unit {
     Bytes,
 }
 
-/// One figure.
+/// One measured result.
 pub(crate) struct Row {
     what: What,
     tasks: usize,
@@ -82,7 +82,7 @@ impl What {
 }
 
 impl Unit {
-    /// How many times better the first is than the second.
+    /// Returns how many times better `ours` is than `other`.
     fn times(self, ours: f64, other: f64) -> f64 {
         match self {
             Self::PerSecond => ours / other,
@@ -90,7 +90,7 @@ impl Unit {
         }
     }
 
-    /// Nothing where there is no such figure.
+    /// Formats a figure with its unit, or a dash for `None`.
     fn show(self, figure: Option<f64>) -> String {
         match (self, figure) {
             (_, None) => "-".to_owned(),
@@ -102,25 +102,26 @@ impl Unit {
 }
 
 impl Row {
-    /// So many tasks in this time.
+    /// Creates a throughput row for `tasks` tasks handled in `spent`.
     pub(crate) fn rate(what: What, tasks: usize, spent: Duration) -> Self {
         let ours = tasks as f64 / spent.as_secs_f64().max(1e-9);
         Self { what, tasks, ours }
     }
 
-    /// The time for one of a kind, beside so many tasks.
+    /// Creates a latency row for one operation in a cluster with `tasks` tasks.
     pub(crate) fn time(what: What, tasks: usize, spent: Duration) -> Self {
         let ours = spent.as_secs_f64() * 1e3;
         Self { what, tasks, ours }
     }
 
-    /// Bytes for each of so many tasks.
+    /// Creates a row of bytes per task.
     pub(crate) fn memory(what: What, tasks: usize, bytes: u64) -> Self {
         let ours = bytes as f64 / tasks as f64;
         Self { what, tasks, ours }
     }
 
-    /// Takes the time of another run where that is better. Never its memory: it has used again what the first one left.
+    /// Keeps the better result of two runs. Memory always comes from the first run, because later runs reuse
+    /// the memory that it freed.
     pub(crate) fn keep_better(&mut self, again: Self) {
         let unit = self.what.unit();
         if unit != Unit::Bytes && unit.times(again.ours, self.ours) > 1.0 {
@@ -128,7 +129,7 @@ impl Row {
         }
     }
 
-    /// Prints it beside what is known of a cluster of so many nodes.
+    /// Prints the row with the reference figures for a cluster of `nodes` nodes.
     pub(crate) fn print(&self, nodes: usize) {
         let (unit, known) = (self.what.unit(), Known::of(self.what, nodes));
         let times = known.swarmkit.map(|other| unit.times(self.ours, other));
@@ -152,7 +153,7 @@ impl Row {
     }
 }
 
-/// The line above all others.
+/// Prints the table header.
 pub(crate) fn print_head(nodes: usize) {
     let title = format!("{} nodes of five sizes", in_threes(nodes as f64));
     println!(
@@ -161,7 +162,7 @@ pub(crate) fn print_head(nodes: usize) {
     );
 }
 
-/// `1,234,567`
+/// Formats a number with thousands separators: `1,234,567`.
 fn in_threes(figure: f64) -> String {
     let digits = format!("{figure:.0}");
     let mut text = String::new();

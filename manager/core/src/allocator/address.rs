@@ -1,5 +1,7 @@
-//! Addresses of tasks and virtual IPs: the lower half of a network's subnet. One is free when no service and no task
-//! that has not ended holds it, and when none gave it back lately. Nothing is reserved beside the objects themselves.
+//! Allocates task addresses and service virtual IPs from the lower half of a network's subnet.
+//!
+//! An address is free if no service or non-terminal task holds it and it is not in quarantine. The services
+//! and tasks themselves are the only record of an allocation.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -14,27 +16,27 @@ use shoal_proto::time::Timestamp;
 use super::{NetworkFull, REST_MS};
 use crate::state::State;
 
-/// Percent of a network's addresses in use from which on it is warned about.
+/// Utilisation, in percent, at which a warning is raised.
 pub const TIGHT_PERCENT: u64 = 80;
 
-/// How much of a network's addresses for tasks and virtual IPs is in use.
+/// Utilisation of a network's task addresses and virtual IPs, or of the subnets in the address pools.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// Held.
+    /// Number in use.
     pub used: u64,
-    /// In all.
+    /// Total number.
     pub size: u64,
 }
 
 impl Usage {
-    /// Whether it should be warned about.
+    /// Returns whether the utilisation has reached the warning threshold.
     #[must_use]
     pub const fn is_tight(self) -> bool {
         self.used * 100 >= self.size * TIGHT_PERCENT
     }
 }
 
-/// How much of a network is in use; none where it has no addresses.
+/// Returns a network's address utilisation, or `None` if it has no subnet.
 #[must_use]
 pub fn usage(state: &State, network: &Network) -> Option<Usage> {
     let subnet = network.subnet?;
@@ -44,19 +46,20 @@ pub fn usage(state: &State, network: &Network) -> Option<Usage> {
     })
 }
 
-/// Addresses for tasks and virtual IPs: the lower half but for the first, which names the subnet.
+/// Returns the number of addresses for tasks and virtual IPs: the lower half of `subnet`, minus the network
+/// address.
 #[must_use]
 pub const fn size(subnet: Subnet) -> u64 {
     subnet.size() / 2 - 1
 }
 
-/// The networks of the cluster that tasks of a template are on, each once, in order.
+/// Returns the cluster networks that `template` attaches to, sorted and deduplicated.
 #[must_use]
 pub fn networks_of(template: &TaskTemplate) -> BTreeSet<NetworkId> {
     networks_named(template).collect()
 }
 
-/// The same, as the template names them.
+/// Returns the cluster networks that `template` attaches to, in the template's order.
 pub fn networks_named(template: &TaskTemplate) -> impl Iterator<Item = NetworkId> + '_ {
     let used = template.networks.iter();
     used.filter_map(|used| match used.network {
@@ -65,8 +68,8 @@ pub fn networks_named(template: &TaskTemplate) -> impl Iterator<Item = NetworkId
     })
 }
 
-/// Where the search for the next address begins: behind the one of the newest task, so that all others are given
-/// before one that was given back is given again.
+/// Returns the address of the newest task on the network. The search for a free address starts after it, so a
+/// released address is reused last.
 #[must_use]
 pub fn cursor(state: &State, network: NetworkId) -> Option<Ipv4Addr> {
     let newest = state.tasks_on_network(network).next_back()?;
@@ -76,7 +79,8 @@ pub fn cursor(state: &State, network: NetworkId) -> Option<Ipv4Addr> {
         .map(|(_, address)| *address)
 }
 
-/// Addresses that were given back less than [`REST_MS`] ago, and when the first of them has rested.
+/// Returns the addresses released less than [`REST_MS`] ago, and the time when the first of them leaves
+/// quarantine.
 #[must_use]
 pub fn resting(state: &State, network: &Network, now: Timestamp) -> (BTreeSet<Ipv4Addr>, Option<Timestamp>) {
     let mut addresses = BTreeSet::new();
@@ -97,10 +101,11 @@ pub fn resting(state: &State, network: &Network, now: Timestamp) -> (BTreeSet<Ip
     (addresses, first)
 }
 
-/// The next free address behind `after`, going round; none of `kept` is given.
+/// Returns the first free address after `after` that is not in `kept`, wrapping around. Returns `None` if the
+/// network has no subnet.
 ///
 /// # Errors
-/// When all are held or rest.
+/// Fails if every address is in use or in quarantine.
 pub fn next_free(
     state: &State,
     network: &Network,
@@ -125,11 +130,11 @@ pub fn next_free(
         .ok_or_else(|| NetworkFull::of(network, NetworkPart::Tasks, size, size))
 }
 
-/// The virtual IPs of a service whose tasks are to be on these networks: those it has, and one on each that it has none
-/// on yet. One that is not reached by a virtual IP gets none, and keeps what it has.
+/// Returns the service's virtual IPs: the existing ones, plus a new one on each network of `template` that
+/// lacks one. A service in DNS round-robin mode keeps its existing virtual IPs and gets no new ones.
 ///
 /// # Errors
-/// When a network has no address left.
+/// Fails if a network has no free address.
 pub fn virtual_ips(
     state: &State,
     service: &Service,
@@ -142,7 +147,7 @@ pub fn virtual_ips(
         return Ok(addresses);
     }
     for id in networks_of(template) {
-        // Nobody is known by name on the cluster's own network.
+        // The ingress network has no service discovery, so it needs no virtual IP.
         let Some(network) = state.network(id).filter(|_| id != ingress_network()) else {
             continue;
         };
@@ -157,8 +162,8 @@ pub fn virtual_ips(
     Ok(addresses)
 }
 
-/// Remembers that an address was given back by something that is forgotten now. The oldest go first where there are
-/// too many, and those that have rested go in any case.
+/// Records that `address` is in quarantine until `until`, because its holder is being deleted. Drops expired
+/// entries, and the oldest entries if the list exceeds its limit.
 pub fn rest(network: &mut Network, address: Ipv4Addr, until: Timestamp, now: Timestamp) {
     let Some(subnet) = network.subnet.filter(|subnet| subnet.contains(address)) else {
         return;

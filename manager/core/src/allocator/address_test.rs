@@ -13,7 +13,7 @@ fn at(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 1, 0, last)
 }
 
-/// The last byte of what would be given.
+/// Returns the last octet of the next free address.
 fn next(fixture: &Fixture, network: NetworkId) -> Option<u8> {
     let found = fixture.state.network(network).unwrap();
     let (kept, _) = resting(&fixture.state, found, fixture.now);

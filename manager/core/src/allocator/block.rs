@@ -1,5 +1,8 @@
-//! Blocks of a network: the upper half of its subnet, one block for each node that carries it. Its first address is
-//! the node's gateway; on an attachable network the others are for containers started there by hand.
+//! Allocates address blocks from the upper half of a network's subnet, one for each node with tasks on the
+//! network.
+//!
+//! The first address of a block is the node's gateway. On an attachable network, the other addresses are for
+//! standalone containers on that node.
 
 use shoal_proto::id::NodeId;
 use shoal_proto::network::{Block, Network};
@@ -10,21 +13,22 @@ use shoal_proto::time::Timestamp;
 use super::{NetworkFull, REST_MS};
 use crate::state::State;
 
-/// Addresses of an attachable network's block: a part of the subnet within these bounds.
+/// Range of host bits in a block of an attachable network (4 to 16 addresses).
 const ATTACHABLE_BITS: std::ops::RangeInclusive<u8> = 2..=4;
 
-/// Length of the prefix of a network's blocks. Where nobody may join by hand, a node needs its gateway and no more.
+/// Returns the prefix length of the network's blocks. If the network is not attachable, a node needs only its
+/// gateway address.
 #[must_use]
 pub fn prefix(network: &Network, subnet: Subnet) -> u8 {
     if !network.spec.attachable {
         return 32;
     }
-    // One of 256 parts of the subnet.
+    // 1/256 of the subnet.
     let bits = 24_u8.saturating_sub(subnet.prefix());
     32 - bits.clamp(*ATTACHABLE_BITS.start(), *ATTACHABLE_BITS.end())
 }
 
-/// How many blocks a subnet has: the last address is the subnet's own, for everybody.
+/// Returns the number of blocks in `subnet`. The broadcast address is never a block on its own.
 #[must_use]
 pub fn size(network: &Network, subnet: Subnet) -> u64 {
     let prefix = prefix(network, subnet);
@@ -32,10 +36,11 @@ pub fn size(network: &Network, subnet: Subnet) -> u64 {
     if prefix == 32 { half - 1 } else { half }
 }
 
-/// The next free block after the highest one given, going round; none where the network has no addresses.
+/// Returns the first free block after the highest allocated one, wrapping around. Returns `None` if the
+/// network has no subnet.
 ///
 /// # Errors
-/// When all are given.
+/// Fails if every block is allocated.
 pub fn next_free(network: &Network) -> Result<Option<Subnet>, NetworkFull> {
     let Some(subnet) = network.subnet else {
         return Ok(None);
@@ -62,8 +67,8 @@ fn holds_gateway(network: &Network, block: Subnet) -> bool {
     gateway.is_ok_and(|gateway| block.contains(gateway))
 }
 
-/// Whether exactly those nodes have a block that carry the network: then there is nothing to give and nothing to take
-/// back.
+/// Returns whether exactly the nodes with tasks on the network have a block and no block is marked idle. If
+/// so, there are no blocks to allocate or release.
 #[must_use]
 pub fn is_settled(state: &State, network: &Network) -> bool {
     let carriers = state
@@ -73,12 +78,14 @@ pub fn is_settled(state: &State, network: &Network) -> bool {
     !network.blocks.values().any(is_idle) && network.blocks.keys().copied().eq(carriers)
 }
 
-/// Gives blocks to nodes that carry the network and have none, and takes those back of nodes that are gone or have
-/// carried nothing for [`REST_MS`]. On an attachable network a node keeps its block: somebody may have joined there by
-/// hand. Says when to look again.
+/// Allocates a block to each node that has tasks on the network, and releases the blocks of nodes that were
+/// removed or have had no task on it for [`REST_MS`]. Returns the time when the next idle block expires.
+///
+/// On an attachable network a node keeps its block until the node is removed, because standalone containers
+/// may use it.
 ///
 /// # Errors
-/// When a node that carries the network can get none; the others have theirs.
+/// Fails if no block is left for a node. The changes made up to that point remain in `network`.
 pub fn keep(
     state: &State,
     network: &mut Network,
@@ -110,10 +117,11 @@ pub fn keep(
     Ok(look_at)
 }
 
-/// The node has a block afterwards, where the network has any.
+/// Ensures that `node` has a block and clears the block's idle mark. Has no effect if the network has no
+/// subnet.
 ///
 /// # Errors
-/// When all are given.
+/// Fails if every block is allocated.
 pub fn give(network: &mut Network, node: NodeId) -> Result<(), NetworkFull> {
     if let Some(block) = network.blocks.get_mut(&node) {
         block.idle_since = None;

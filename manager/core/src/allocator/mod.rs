@@ -1,5 +1,17 @@
-//! What services need of the cluster as a whole: ports, subnets, addresses, overlay numbers. Derived from what lives
-//! every time, so that nothing can leak; what was given back lately is the one thing remembered.
+//! Allocation of cluster-wide network resources: published ports, subnets, IP addresses and overlay numbers.
+//!
+//! There is no separate allocation table. A resource is in use exactly while a service, task, network or node
+//! in the state holds it, so allocations cannot leak. Guards on the proposal prevent two writers from taking
+//! the same resource. A released address stays in quarantine for `REST_MS` before it is reused; this is the
+//! only record that outlives its holder.
+//!
+//! Each network's subnet is split into two halves:
+//!
+//! ```text
+//! 10.1.0.0/24
+//! ├── 10.1.0.1   - 10.1.0.127   task addresses and virtual IPs, allocated round-robin
+//! └── 10.1.0.128 - 10.1.0.254   one block per node: its gateway and standalone containers
+//! ```
 
 pub mod address;
 pub mod block;
@@ -13,23 +25,23 @@ use shoal_proto::network::Network;
 use shoal_proto::reason::{NetworkPart, Reason};
 use shoal_proto::time::Timestamp;
 
-/// How long an address, a block or a number is not given again after it was given back: longer than a resolver or a
-/// client may believe in it.
+/// Time before a released address or an idle block may be reused. It is longer than a resolver or client
+/// should cache the address.
 pub const REST_MS: u64 = 60_000;
 
-/// A network has no address, or no block, left.
+/// A network has no free address or block.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.reason())]
 pub struct NetworkFull {
     /// The network's name.
     pub network: String,
-    /// Of which half.
+    /// The half of the subnet that is full.
     pub part: NetworkPart,
-    /// What is held or rests.
+    /// Number of addresses or blocks in use or in quarantine.
     pub used: u64,
-    /// What there is.
+    /// Total number of addresses or blocks.
     pub size: u64,
-    /// When the first that rests may be given again; none while all is held.
+    /// When the first address leaves quarantine. `None` if no address is in quarantine.
     pub frees_at: Option<Timestamp>,
 }
 
@@ -44,7 +56,7 @@ impl NetworkFull {
         }
     }
 
-    /// For the task that waits.
+    /// Returns the pending reason for a task that got no address.
     #[must_use]
     pub fn reason(&self) -> Reason {
         Reason::NetworkFull {

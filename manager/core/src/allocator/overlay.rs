@@ -1,5 +1,5 @@
-//! A number in the overlay for each node, given once by the leader. Numbers go round, so that the one of a removed node
-//! is given again last.
+//! Allocates overlay numbers, which determine the nodes' addresses in the overlay subnet. The leader assigns
+//! each node a number once. Allocation is round-robin, so the number of a removed node is reused last.
 
 use std::collections::BTreeSet;
 
@@ -11,25 +11,26 @@ use shoal_proto::subnet::Subnet;
 
 use crate::state::{Group, State};
 
-/// No number is left for a node.
+/// The overlay subnet has no free number for a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "overlay subnet {subnet} has no number left for node {node}, all {size} are used: remove nodes, or make the \
      cluster's overlay subnet larger"
 )]
 pub struct OverlayFull {
-    /// The cluster's.
+    /// The cluster's overlay subnet.
     pub subnet: Subnet,
-    /// Who gets none.
+    /// The node that got no number.
     pub node: NodeId,
-    /// How many there are.
+    /// Total count of numbers in the subnet.
     pub size: u16,
 }
 
-/// Numbers for these nodes, as far as they have none, in one group; empty where there is nothing to give.
+/// Returns a group that assigns a number to each of `nodes` that lacks one. The group is empty if there is no
+/// such node.
 ///
 /// # Errors
-/// When none is left for one of them.
+/// Fails if the numbers run out.
 pub fn give(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Group, OverlayFull> {
     let mut group = Group::new();
     let Some(cluster) = state.cluster().filter(|_| !nodes.is_empty()) else {
@@ -67,50 +68,51 @@ pub fn give(state: &State, nodes: &BTreeSet<NodeId>) -> Result<Group, OverlayFul
     Ok(group)
 }
 
-/// Why the nodes cannot have their addresses in another subnet.
+/// The reason that a subnet cannot be the overlay subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OverlayError {
-    /// A network has some of it.
+    /// The subnet overlaps a network.
     #[error("overlay subnet {subnet} overlaps {theirs} of network {network}: choose another")]
     Taken {
-        /// As asked for.
+        /// The requested overlay subnet.
         subnet: Subnet,
-        /// The network's.
+        /// The network's subnet.
         theirs: Subnet,
-        /// Its name.
+        /// The network's name.
         network: String,
     },
-    /// Some node's number has no address in it.
+    /// The subnet is too small for an existing node's number.
     #[error(
         "overlay subnet {subnet} has {size} addresses and node {node} has number {number}: choose a larger one"
     )]
     Small {
-        /// As asked for.
+        /// The requested overlay subnet.
         subnet: Subnet,
-        /// How many.
+        /// Number of usable addresses in the subnet.
         size: u16,
-        /// Whose number is too high.
+        /// The node that does not fit.
         node: NodeId,
-        /// Its number.
+        /// The node's overlay number.
         number: OverlayNumber,
     },
-    /// It has no second address for each node.
+    /// The subnet is too small for the second address that each node needs for encrypted networks.
     #[error(
         "overlay subnet {subnet} is too small for network {network}, which is encrypted: nodes need a second address, \
          so it must be a /{SEALED_PREFIX_MAX} or larger"
     )]
     Unsealed {
-        /// The nodes' subnet.
+        /// The overlay subnet.
         subnet: Subnet,
-        /// The network's name.
+        /// The encrypted network's name.
         network: String,
     },
 }
 
-/// Whether the nodes have addresses for encrypted networks in this subnet.
+/// Validates that `subnet` is large enough for the nodes' WireGuard addresses, which the encrypted `network`
+/// needs.
 ///
 /// # Errors
-/// When it is too small for them.
+/// Fails if the subnet is too small.
 pub fn check_sealed(subnet: Subnet, network: &str) -> Result<(), OverlayError> {
     if subnet.prefix() <= SEALED_PREFIX_MAX {
         return Ok(());
@@ -121,10 +123,10 @@ pub fn check_sealed(subnet: Subnet, network: &str) -> Result<(), OverlayError> {
     })
 }
 
-/// Whether the nodes may have their addresses in this subnet.
+/// Validates `subnet` as the cluster's overlay subnet.
 ///
 /// # Errors
-/// When a network overlaps it, a node's number has no address in it, or it is too small for an encrypted network.
+/// Fails if it overlaps a network, or is too small for a node's number or for an encrypted network.
 pub fn check(state: &State, subnet: Subnet) -> Result<(), OverlayError> {
     for network in state.networks() {
         if let Some(theirs) = network.subnet.filter(|theirs| theirs.overlaps(subnet)) {
@@ -152,7 +154,7 @@ pub fn check(state: &State, subnet: Subnet) -> Result<(), OverlayError> {
     Ok(())
 }
 
-/// How many numbers have an address in this subnet.
+/// Returns how many overlay numbers fit in `subnet`.
 #[must_use]
 pub fn size(subnet: Subnet) -> u16 {
     let inside = subnet.size().saturating_sub(2);

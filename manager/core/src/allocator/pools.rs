@@ -1,5 +1,7 @@
-//! The networks as one step sees them: what it gave so far and what it gives back. Opened when first needed, read from
-//! the state, and turned into one group per network that changed. It decides nothing that is not in `address` or `block`.
+//! Tracks the addresses and blocks that one leader step allocates and releases.
+//!
+//! A network is loaded from the state on first use, and each changed network becomes one group. The
+//! allocation rules are in `address` and `block`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +16,7 @@ use shoal_proto::time::Timestamp;
 use super::{NetworkFull, REST_MS, address, block};
 use crate::state::{Group, Guard, Object, ObjectKey, State};
 
-/// Networks that a step has looked at.
+/// The allocation state of the networks that one step has used.
 #[derive(Debug, Default)]
 pub struct Pools {
     open: BTreeMap<NetworkId, Pool>,
@@ -25,27 +27,28 @@ pub struct Pools {
 struct Pool {
     before: Arc<Network>,
     network: Network,
-    /// Looked up when somebody asks for an address: most networks are opened for their blocks alone.
+    /// Computed on the first address request, because most networks are loaded only for their blocks.
     supply: Option<Supply>,
     full: Option<NetworkFull>,
     carried_anew: BTreeSet<NodeId>,
 }
 
-/// What there is to be given.
+/// The state of the search for free addresses in one network.
 #[derive(Debug)]
 struct Supply {
-    /// Given in this step, or resting: not to be given.
+    /// Addresses allocated in this step or in quarantine.
     kept: BTreeSet<Ipv4Addr>,
-    /// When the first that rests may be given.
+    /// When the first address leaves quarantine.
     rested_at: Option<Timestamp>,
     last: Option<Ipv4Addr>,
 }
 
 impl Pools {
-    /// One address on each of these networks for a task on this node, which carries them from now on; all or none.
+    /// Allocates an address on each of `networks` for a task on `node`, and a block wherever the node has
+    /// none. Allocates on all the networks or on none.
     ///
     /// # Errors
-    /// The first network that has no address or no block left.
+    /// Fails with the first network that has no free address or block.
     pub fn take(
         &mut self,
         (state, now): (&State, Timestamp),
@@ -73,7 +76,7 @@ impl Pools {
         Ok(found)
     }
 
-    /// The addresses of a task or a service that is forgotten rest.
+    /// Quarantines the addresses of a task or service that is being deleted.
     pub fn release(&mut self, state: &State, now: Timestamp, object: &Object) {
         let (addresses, until) = match object {
             Object::Task(task) if task.status.state.is_terminal() => {
@@ -90,10 +93,10 @@ impl Pools {
         }
     }
 
-    /// Gives and takes back the blocks of a network. Says when to look again.
+    /// Allocates and releases the blocks of a network. Returns the time when the next idle block expires.
     pub fn keep_blocks(&mut self, state: &State, now: Timestamp, network: NetworkId) -> Option<Timestamp> {
         if !self.open.contains_key(&network) && block::is_settled(state, state.network(network)?) {
-            // As after most tasks that begin or end.
+            // The common case when a task starts or ends.
             return None;
         }
         let pool = self.open(state, network)?;
@@ -102,19 +105,21 @@ impl Pools {
             carried_anew,
             ..
         } = pool;
-        // A node without a block waits until one is given back: the network changes then, and is looked at.
+        // The error is ignored: a node without a block waits until one is released, which changes the network
+        // and triggers another pass.
         block::keep(state, network, |node| carried_anew.contains(&node), now)
             .ok()
             .flatten()
     }
 
-    /// When the first address may be given that a task did not get in this step.
+    /// Returns the earliest time at which an address leaves quarantine on a network where an allocation
+    /// failed in this step.
     #[must_use]
     pub fn frees_at(&self) -> Option<Timestamp> {
         self.frees_at
     }
 
-    /// Networks that change in this step.
+    /// Returns the networks that this step changes.
     pub fn changed(&self) -> impl Iterator<Item = NetworkId> + '_ {
         self.open
             .values()
@@ -122,7 +127,7 @@ impl Pools {
             .map(|pool| pool.before.id)
     }
 
-    /// The changes: to be applied before whatever relies on them.
+    /// Returns one group per changed network. They must be applied before the groups that depend on them.
     #[must_use]
     pub fn groups(&self) -> Vec<Group> {
         let changed = self.open.values().filter(|pool| pool.is_changed());
@@ -135,7 +140,8 @@ impl Pools {
             .collect()
     }
 
-    /// A task's group relies on its networks as this step leaves them, and on nobody else having its addresses.
+    /// Adds guards to a task's group: its networks must be at the versions that this step produces, and its
+    /// addresses must be free.
     pub fn rely_on(&self, group: &mut Group, task: &Task) {
         for (network, _) in &task.plan.addresses {
             let Some(pool) = self.open.get(network) else {
@@ -172,7 +178,7 @@ impl Pools {
 }
 
 impl Pool {
-    /// What it would give; nothing is given yet.
+    /// Returns the next free address without allocating it.
     fn look(
         &mut self,
         (state, now): (&State, Timestamp),

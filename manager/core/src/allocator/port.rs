@@ -1,5 +1,8 @@
-//! Published ports of services, the ones every node answers on: one service per protocol and port.
-//! Nothing is reserved beside the services themselves; a guard keeps two writers from taking one port.
+//! Allocates ingress ports, which every node publishes. Each protocol and port pair belongs to at most one
+//! service.
+//!
+//! The services themselves are the only record of an allocation. A guard prevents two writers from taking the
+//! same port.
 
 use std::collections::BTreeSet;
 
@@ -8,64 +11,65 @@ use shoal_proto::service::{HostPort, IngressPort, Protocol, TaskTemplate, share_
 
 use crate::state::State;
 
-/// First port that is given where the operator names none. Swarm's.
+/// First port of the range for automatic allocation, as in Swarm.
 pub const AUTOMATIC_FIRST: u16 = 30_000;
 
-/// Last port that is given where the operator names none. Swarm's.
+/// Last port of the range for automatic allocation, as in Swarm.
 pub const AUTOMATIC_LAST: u16 = 32_767;
 
-/// Why ports cannot be had.
+/// The reason that a service cannot publish its ports.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
-    /// Another service publishes it.
+    /// Another service already publishes the port.
     #[error("port {port}/{protocol} is published already by service {name} ({holder}): choose another")]
     Taken {
-        /// Which.
+        /// The published port.
         port: u16,
-        /// Its protocol.
+        /// The port's protocol.
         protocol: Protocol,
-        /// By whom.
+        /// The service that publishes the port.
         holder: ServiceId,
-        /// The holder's name.
+        /// That service's name.
         name: String,
     },
-    /// The service names it twice.
+    /// The service lists the port twice.
     #[error("port {port}/{protocol} is published twice: name it once")]
     Twice {
-        /// Which.
+        /// The published port.
         port: u16,
-        /// Its protocol.
+        /// The port's protocol.
         protocol: Protocol,
     },
-    /// Another service has it on every node, this one wants it on its tasks' nodes, or the other way round.
+    /// One service publishes the port in ingress mode and the other in host mode.
     #[error(
         "port {port}/{protocol} is published {how} by service {name}: a node has it once, so choose another number"
     )]
     OnNodes {
-        /// Which.
+        /// The published port.
         port: u16,
-        /// Its protocol.
+        /// The port's protocol.
         protocol: Protocol,
-        /// In which way the other one publishes it.
+        /// The other service's publish mode, as a phrase for the message.
         how: &'static str,
         /// The other service's name.
         name: String,
     },
-    /// No automatic port is left.
+    /// The range for automatic allocation has no free port.
     #[error(
         "no {protocol} port from {AUTOMATIC_FIRST} to {AUTOMATIC_LAST} is free: name one, or remove a service"
     )]
     Exhausted {
-        /// Of which protocol.
+        /// The protocol for which the range is full.
         protocol: Protocol,
     },
 }
 
-/// The ports a service asks for, each with a number. A port without one keeps what `before` gave to the same
-/// protocol and container port, else gets the lowest free one.
+/// Returns the requested ports with every published port filled in. A port without a number keeps the
+/// automatic number that `before` has for the same protocol and container port, or else gets the lowest free
+/// one.
 ///
 /// # Errors
-/// When a port is taken or named twice, or none is left.
+/// Fails if a port is in use or listed twice, or if the automatic range is exhausted.
 pub fn allocate(
     state: &State,
     service: ServiceId,
@@ -109,11 +113,11 @@ pub fn allocate(
     Ok(ports)
 }
 
-/// Refuses what one node could not give to two services: a port of every node and the same one in host mode. Two in
-/// host mode are the scheduler's matter.
+/// Validates that no port is published in ingress mode by one service and in host mode by another. The
+/// scheduler handles conflicts between two host-mode ports.
 ///
 /// # Errors
-/// Names the other service.
+/// Fails with the name of the conflicting service.
 pub fn check_host_mode(
     state: &State,
     service: ServiceId,
@@ -151,7 +155,8 @@ pub fn check_host_mode(
     Ok(())
 }
 
-/// Whether any two services need the same port. Reads the services, and does not rely on the port index.
+/// Returns whether any two services need the same port. Scans the services and does not rely on the port
+/// index.
 #[must_use]
 pub fn has_conflict(state: &State) -> bool {
     let mut published = BTreeSet::new();
@@ -176,13 +181,13 @@ fn on_nodes(port: &HostPort, how: &'static str, name: &str) -> PortError {
     }
 }
 
-/// Whether a node cannot have both.
+/// Returns whether the two ports would conflict on a node.
 fn clash(ingress: &IngressPort, host: &HostPort) -> bool {
     let same = ingress.protocol == host.protocol && ingress.published_port == host.published_port;
     same && share_an_address(ingress.host_ip, host.host_ip)
 }
 
-/// The automatic numbers that led to the same port of the container.
+/// Returns the automatic ports in `before` that map to the same protocol and container port as `port`.
 fn kept(before: &[IngressPort], port: &IngressPort) -> impl Iterator<Item = u16> {
     before
         .iter()

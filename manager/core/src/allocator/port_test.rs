@@ -133,7 +133,7 @@ fn a_port_of_every_node_and_the_same_one_in_host_mode_are_refused_with_the_other
         error.to_string().contains("in host mode by service dns"),
         "{error}"
     );
-    // Another number, another address, the service itself, and two in host mode are nobody's harm.
+    // No conflict: a different port, a different address, the same service, or two host-mode ports.
     assert_eq!(check_host_mode(state, web, &[port(54, 53)], &none), Ok(()));
     let elsewhere = IngressPort {
         host_ip: Some("10.0.0.2".parse().expect("an address")),

@@ -1,5 +1,5 @@
-//! The subnet of a network, chosen or checked when it is made: apart from every other network, from the overlay, and
-//! from where any host sends packets by itself.
+//! Allocates or validates the subnet of a new network. It must not overlap another network, the overlay
+//! subnet or a route on any host.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -12,27 +12,27 @@ use shoal_proto::subnet::{InvalidSubnet, Subnet};
 use super::address::Usage;
 use crate::state::State;
 
-/// Smallest subnet of a network: 31 addresses for tasks.
+/// Prefix length of the smallest allowed subnet, which has 31 task addresses.
 pub const SUBNET_PREFIX_MAX: u8 = 26;
 
-/// Largest subnet of a network.
+/// Prefix length of the largest allowed subnet.
 pub const SUBNET_PREFIX_MIN: u8 = 8;
 
-/// Size of the subnet of the cluster's own network, where the pool has as much.
+/// Prefix length of the ingress network's subnet, unless the pool is smaller.
 const INGRESS_PREFIX: u8 = 16;
 
-/// Why a network gets no subnet.
+/// The reason that a network cannot get a subnet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SubnetError {
-    /// Not an IPv4 subnet.
+    /// The subnet is not a valid IPv4 subnet.
     #[error("subnet of network {network}: {source}")]
     Invalid {
         /// The network's name.
         network: String,
-        /// What is wrong.
+        /// The parse error.
         source: InvalidSubnet,
     },
-    /// An IPv6 one: those are not chosen.
+    /// The subnet is IPv6. IPv6 subnets are not configurable.
     #[error(
         "subnet {subnet} of network {network} is an IPv6 one: IPv6 addresses of a network are from the cluster's own \
          fd…/96; leave the subnet out and ask for them with --ipv6"
@@ -40,10 +40,10 @@ pub enum SubnetError {
     Six {
         /// The network's name.
         network: String,
-        /// As asked for.
+        /// The requested subnet.
         subnet: String,
     },
-    /// Too small or too large.
+    /// The subnet is too small or too large.
     #[error(
         "subnet {subnet} of network {network} is out of range: /{SUBNET_PREFIX_MIN} to /{SUBNET_PREFIX_MAX}, half of \
          it for tasks and half for nodes"
@@ -51,7 +51,7 @@ pub enum SubnetError {
     Size {
         /// The network's name.
         network: String,
-        /// As asked for.
+        /// The requested subnet.
         subnet: Subnet,
     },
     /// The gateway is not an address of the subnet.
@@ -61,30 +61,30 @@ pub enum SubnetError {
     Gateway {
         /// The network's name.
         network: String,
-        /// As asked for.
+        /// The requested gateway.
         gateway: String,
-        /// The network's.
+        /// The network's subnet.
         subnet: Subnet,
     },
-    /// A gateway without a subnet.
+    /// The spec has a gateway but no subnet.
     #[error("network {network} names gateway {gateway:?} and no subnet: name both or neither")]
     GatewayAlone {
         /// The network's name.
         network: String,
-        /// As asked for.
+        /// The requested gateway.
         gateway: String,
     },
-    /// Somebody else uses some of it.
+    /// The subnet overlaps a range that is in use.
     #[error("subnet {subnet} of network {network} overlaps {taken}: choose another, or leave it out")]
     Taken {
         /// The network's name.
         network: String,
-        /// As asked for.
+        /// The requested subnet.
         subnet: Subnet,
-        /// By whom.
+        /// The range that it overlaps.
         taken: Taken,
     },
-    /// No subnet is left.
+    /// The address pools have no free subnet.
     #[error(
         "no /{prefix} is free in the address pools ({pools}) for network {network}: {networks} of {size} are taken \
          by networks{routes}; give a --subnet, or add a pool with `shoal cluster update --address-pool`"
@@ -92,38 +92,39 @@ pub enum SubnetError {
     Exhausted {
         /// The network's name.
         network: String,
-        /// Length of an automatic subnet's prefix.
+        /// Prefix length of automatically allocated subnets.
         prefix: u8,
-        /// All pools.
+        /// The address pools, separated by commas.
         pools: String,
-        /// Subnets of that length in all of them.
+        /// Total number of subnets of that length in the pools.
         size: u64,
-        /// Those that networks have a part of.
+        /// Number of those subnets that overlap a network.
         networks: u64,
-        /// Those that are kept from use otherwise, with an example; empty where there is none.
+        /// Message fragment with the number of subnets that overlap a route or the overlay, and an example.
+        /// Empty if there are none.
         routes: String,
     },
 }
 
-/// What keeps a subnet from use.
+/// An address range that a new subnet must not overlap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Taken {
-    /// Another network.
+    /// The subnet of another network.
     Network {
-        /// Its name.
+        /// The network's name.
         name: String,
-        /// Its subnet.
+        /// The network's subnet.
         subnet: Subnet,
     },
-    /// The nodes' addresses of the overlay.
+    /// The cluster's overlay subnet.
     Overlay(Subnet),
-    /// A host sends packets there by itself.
+    /// A route on a host.
     Route {
-        /// Which node.
+        /// The node that has the route.
         node: NodeId,
-        /// Its hostname.
+        /// The node's hostname.
         hostname: String,
-        /// Where to.
+        /// The route's destination.
         route: Subnet,
     },
 }
@@ -142,11 +143,11 @@ impl std::fmt::Display for Taken {
     }
 }
 
-/// The network that a cluster has from its first moment: the first subnet of its pools that the overlay leaves, larger
-/// than others.
+/// Returns the ingress network of a new cluster. Its subnet is the first /16 in the address pools (or a whole
+/// pool, if smaller) that does not overlap the overlay subnet.
 ///
 /// # Errors
-/// When there is none.
+/// Fails if there is no such subnet.
 pub fn ingress(rules: &ClusterSpec) -> Result<Network, SubnetError> {
     let spec = NetworkSpec {
         name: INGRESS_NAME.to_owned(),
@@ -166,11 +167,12 @@ pub fn ingress(rules: &ClusterSpec) -> Result<Network, SubnetError> {
     }
 }
 
-/// The subnet of a network that is to be made: what it asks for, or the next free one of the cluster's pools after the
-/// newest network's, so that one that was given back lately comes last.
+/// Returns the subnet for a new network: the requested one, or else the next free subnet in the address
+/// pools. The search starts after the newest network's subnet, so a recently released subnet is reused last.
 ///
 /// # Errors
-/// When what it asks for is no subnet, too small or in use, or when none is left.
+/// Fails if the requested subnet or gateway is invalid, the subnet is out of range or in use, or the pools
+/// are exhausted.
 pub fn choose(state: &State, spec: &NetworkSpec) -> Result<Subnet, SubnetError> {
     let taken = all_taken(state);
     if spec.subnet.is_empty() {
@@ -234,7 +236,7 @@ fn automatic(
         .ok_or_else(|| exhausted(spec, rules, taken))
 }
 
-/// All subnets of the pools, in their order.
+/// Returns all subnets of the address pools, in order.
 fn candidates(rules: &ClusterSpec) -> impl Iterator<Item = Subnet> + '_ {
     let prefix = rules.address_pool_prefix;
     rules
@@ -243,7 +245,7 @@ fn candidates(rules: &ClusterSpec) -> impl Iterator<Item = Subnet> + '_ {
         .flat_map(move |pool| (0..pool.parts(prefix)).filter_map(move |place| pool.part(prefix, place)))
 }
 
-/// How many subnets of the pools are in use or kept from it; none where there are no pools.
+/// Returns how many subnets of the address pools are unavailable, or `None` if there are no pools.
 #[must_use]
 pub fn usage(state: &State) -> Option<Usage> {
     let (rules, taken) = (state.cluster_spec(), all_taken(state));
@@ -282,7 +284,7 @@ fn exhausted(spec: &NetworkSpec, rules: &ClusterSpec, taken: &BTreeMap<Subnet, T
     }
 }
 
-/// What no network may overlap, each range once. A host's way to everywhere keeps nothing from use.
+/// Returns every range that a new network must not overlap. Default routes are ignored.
 fn all_taken(state: &State) -> BTreeMap<Subnet, Taken> {
     let overlay = state.cluster_spec().overlay_subnet;
     let mut taken = BTreeMap::from([(overlay, Taken::Overlay(overlay))]);
@@ -306,7 +308,8 @@ fn all_taken(state: &State) -> BTreeMap<Subnet, Taken> {
     taken
 }
 
-/// Networks first: what an operator can change most easily is named before what the hosts have.
+/// Returns a range that overlaps `subnet`. Prefers networks, because an operator can change them more easily
+/// than host routes.
 fn first_overlap(taken: &BTreeMap<Subnet, Taken>, subnet: Subnet) -> Option<&Taken> {
     let overlapping = taken.iter().filter(|(other, _)| other.overlaps(subnet));
     overlapping

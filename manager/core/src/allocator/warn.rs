@@ -1,5 +1,5 @@
-//! What an operator should know about addresses before it hurts: networks and pools that are nearly used up, and hosts
-//! that send packets for a network's addresses elsewhere.
+//! Warnings for operators about nearly exhausted networks and address pools, and about host routes that
+//! overlap a network.
 
 use shoal_proto::network::Network;
 use shoal_proto::node::Node;
@@ -9,10 +9,10 @@ use super::address::{self, Usage};
 use super::subnet;
 use crate::state::State;
 
-/// Warnings of one kind at most; how many more there are is said.
+/// Maximum number of warnings of one kind. Any further ones are reported as a count.
 const EACH_MAX: usize = 20;
 
-/// All warnings about addresses.
+/// Returns all address warnings.
 #[must_use]
 pub fn warnings(state: &State) -> Vec<String> {
     let mut warnings: Vec<String> = pools(state).into_iter().collect();
@@ -58,7 +58,8 @@ fn tight(state: &State, network: &Network) -> Option<String> {
     ))
 }
 
-/// A route of a host that overlaps a network: made after it, or on a host that joined after it.
+/// Returns a warning for each route of `node` that overlaps a network or the overlay. This happens when the
+/// route was added, or the node joined, after the network was created.
 fn in_the_way(state: &State, node: &Node) -> Vec<String> {
     let description = node.status.description.as_ref();
     let routes = description.map_or(&[][..], |description| &description.routes);
@@ -75,7 +76,7 @@ fn in_the_way(state: &State, node: &Node) -> Vec<String> {
         .filter(|route| route.prefix() > 0)
         .flat_map(|route| {
             let theirs = taken.iter().filter(|(_, subnet)| subnet.overlaps(*route));
-            // Agents tell their resolvers as routes, too.
+            // Agents report their DNS resolvers as /32 routes.
             let what = match route.prefix() {
                 32 => "its resolver at or a route to",
                 _ => "a route to",

@@ -1,4 +1,5 @@
-//! Secret or config: what differs between them where they are written alike. The types of their ids stand for the two.
+//! Abstracts over the differences between secrets and configs, so that shared code can be generic over the id
+//! type.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -14,26 +15,26 @@ use shoal_proto::time::Timestamp;
 use crate::ids::IdSource;
 use crate::state::{Object, ObjectKey, State};
 
-/// The id of a secret, or of a config.
+/// The id type of a secret or a config.
 pub trait ContentId: Copy + Display + PartialEq + Send + Sync + 'static {
-    /// Which of the two.
+    /// The object kind.
     const KIND: Kind;
-    /// The same, in a word.
+    /// The kind's name in messages.
     const NAME: &'static str;
-    /// Of one version.
+    /// Maximum size of one version, in bytes.
     const BYTES_MAX: usize;
 
-    /// One that nothing has yet.
+    /// Generates a new id.
     fn new(ids: &mut IdSource, now: Timestamp) -> Self;
-    /// As the state knows it.
+    /// Returns the object's key in the state.
     fn key(self) -> ObjectKey;
-    /// As the state holds it.
+    /// Wraps a secret or config in an `Object`.
     fn object(content: Arc<Content<Self>>) -> Object;
-    /// All of its kind.
+    /// Returns all objects of this kind.
     fn all(state: &State) -> impl Iterator<Item = &Arc<Content<Self>>>;
-    /// The one of this name.
+    /// Looks up an object of this kind by name.
     fn named<'a>(state: &'a State, name: &str) -> Option<&'a Arc<Content<Self>>>;
-    /// The versions of it that a container sees.
+    /// Returns the versions of this secret or config that `container` uses.
     fn versions_in(self, container: &ContainerSpec) -> Vec<VersionId>;
 }
 

@@ -1,4 +1,5 @@
-//! Secrets and configs, made and changed by the same rules, whether by themselves or with a stack.
+//! Creates and updates secrets and configs. The same rules apply to both kinds, whether they are standalone
+//! or part of a stack.
 
 mod id;
 mod versions;
@@ -16,10 +17,10 @@ pub use id::ContentId;
 pub use versions::Bytes;
 use versions::changed_versions;
 
-/// Makes one with its first version.
+/// Adds a new secret or config with its first version to `group`.
 ///
 /// # Errors
-/// When its bytes were not uploaded, or are too many.
+/// Fails if the data was not uploaded or is too large.
 pub fn put_new<I: ContentId>(
     group: &mut Group,
     plan: &mut Plan<'_>,
@@ -39,7 +40,7 @@ pub fn put_new<I: ContentId>(
     Ok(id)
 }
 
-/// Brings one to what is asked for: other bytes make a new version.
+/// Updates a secret or config to match `spec`. Changed data becomes the current version.
 pub(crate) fn put_changed<I: ContentId>(
     group: &mut Group,
     plan: &mut Plan<'_>,

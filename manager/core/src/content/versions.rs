@@ -1,4 +1,5 @@
-//! Numbered versions of a secret's or config's bytes, which were uploaded before: the next one, and which are forgotten.
+//! Version history of a secret or config. Adds numbered versions that refer to uploaded blobs, and prunes old
+//! versions.
 
 use std::collections::BTreeSet;
 
@@ -11,17 +12,18 @@ use super::id::ContentId;
 use crate::plan::{Ground, Plan, Refused};
 use crate::state::{Group, Guard, State};
 
-/// Whether bytes must be here already.
+/// Whether a new version's blob must already be uploaded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bytes {
-    /// They must.
+    /// The blob must be uploaded.
     Uploaded,
-    /// For a plan, which writes nothing: they are not, and nobody knows how many.
+    /// For a dry run: the blob is not uploaded, and its size is unknown.
     Promised,
 }
 
-/// The versions, the last of which has the bytes that are asked for: a further one, or one of old. Whoever still has
-/// that stays as it is.
+/// Returns the version list with the requested data last. An existing version with the same data is moved to
+/// the end and keeps its id, so the tasks that still use it are not replaced. Otherwise a new version is
+/// added.
 pub(super) fn changed_versions<I: ContentId>(
     group: &mut Group,
     plan: &mut Plan<'_>,
@@ -55,7 +57,8 @@ pub(super) fn changed_versions<I: ContentId>(
     Ok(versions)
 }
 
-/// How many bytes were uploaded under this digest.
+/// Returns the size of the uploaded blob with this digest. Fails if the blob is missing, incomplete or too
+/// large.
 fn uploaded_bytes<I: ContentId>(state: &State, digest: Digest) -> Result<u64, Refused> {
     let kind = I::NAME;
     let blob = state.blob(&digest).filter(|blob| blob.is_complete());
@@ -75,8 +78,8 @@ fn uploaded_bytes<I: ContentId>(state: &State, digest: Digest) -> Result<u64, Re
     Ok(blob.total_bytes)
 }
 
-/// Adds a version, and forgets those that no revision names once there are more than the cluster's rules keep: first
-/// what has not been asked for the longest.
+/// Appends a version and prunes the list to the cluster's history limit, least recently requested first.
+/// Never prunes the new version or one that a revision references.
 fn add_version(state: &State, versions: &mut Vec<ContentVersion>, version: ContentVersion) {
     versions.push(version);
     let surplus = versions

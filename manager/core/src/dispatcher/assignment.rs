@@ -1,5 +1,6 @@
-//! What a node must run, as a function of the state: its tasks with all that running them takes.
-//! It names what is wanted; it never says anything by leaving something out.
+//! Computes a node's assignment set from the state: its tasks and all the data needed to run them.
+//!
+//! The set lists only desired state. The absence of a task from the set is never an instruction to stop it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,52 +21,56 @@ use crate::orchestrator::slot::is_open;
 use crate::scheduler::volumes::node_bound;
 use crate::state::State;
 
-/// Everything a node must run at one index.
+/// The complete assignments of one node at one log index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AssignmentSet {
-    /// Whose; an agent of another cluster refuses it.
+    /// The cluster id. An agent of another cluster rejects the set.
     pub cluster: Option<ClusterId>,
-    /// An agent removes nothing on an older one than it has seen.
+    /// The cluster's incarnation. An agent removes no containers based on an incarnation older than one it
+    /// has seen.
     pub incarnation: u64,
-    /// Index of the state it was made from.
+    /// Log index of the state that the set was computed from.
     pub index: u64,
-    /// All tasks that have this node, ended ones among them until they are forgotten.
+    /// All tasks assigned to the node, including terminal tasks until they are deleted.
     pub tasks: BTreeMap<TaskId, Assignment>,
-    /// Networks of tasks that have not ended, as this node sees them.
+    /// The networks of the node's non-terminal tasks, reduced to the parts that concern this node.
     pub networks: BTreeMap<NetworkId, Arc<Network>>,
-    /// What the node must know of networks.
+    /// The node's network view.
     pub view: View,
 }
 
-/// One task with all that running it takes, but for the bytes of its secrets and configs.
+/// A task and all the data needed to run it, except the contents of its secrets and configs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Assignment {
-    /// The task: desired state, slot, the predecessor whose container must be gone first.
+    /// The task, including its desired state, its slot and the predecessor that must be gone before it
+    /// starts.
     pub task: Arc<Task>,
-    /// What it is made of.
+    /// The template of the task's revision.
     pub template: Arc<TaskTemplate>,
-    /// For names, labels and placeholders; empty once the service is forgotten.
+    /// The service's name, used in container names, labels and placeholders. Empty once the service is
+    /// deleted.
     pub service_name: String,
-    /// Service labels.
+    /// The service's labels.
     pub service_labels: BTreeMap<String, String>,
     /// The stack's name.
     pub stack_name: Option<String>,
-    /// Number of the revision.
+    /// The number of the task's revision.
     pub revision_number: u64,
-    /// Versions of secrets and configs it uses; none once it is to stop.
+    /// The secret and config versions that the task uses. Empty once the task is terminal or should stop.
     pub contents: Vec<ContentRef>,
-    /// For the registry of its image, where the cluster has any.
+    /// Credentials for the image's registry, if the cluster has any.
     pub credential: Option<Arc<Registry>>,
-    /// For a template that names no log driver; the tasks of a node share it.
+    /// The log driver to use if the template specifies none. Shared by the node's tasks.
     pub default_log_driver: Arc<LogDriver>,
-    /// Successors made in advance, to be started in order while no manager answers.
+    /// Replacement tasks created in advance, to be started in order while no manager is reachable. Always
+    /// empty: the manager creates none.
     pub spares: Vec<Assignment>,
     /// The volumes that the task's node held at the last restore. They may have been deleted after the backup, and must not be
     /// created empty.
     pub required_volumes: Vec<String>,
 }
 
-/// What this node must run.
+/// Computes the complete assignment set of `node`.
 #[must_use]
 pub fn assignments_for(state: &State, node: NodeId) -> AssignmentSet {
     let default_log_driver = Arc::new(state.cluster_spec().log_driver.clone());
@@ -82,7 +87,7 @@ pub fn assignments_for(state: &State, node: NodeId) -> AssignmentSet {
     }
 }
 
-/// Networks of those of these tasks that have not ended, as a node sees them.
+/// Returns the networks of the non-terminal `tasks`, reduced to the parts that concern `node`.
 fn networks_for(
     state: &State,
     node: NodeId,
@@ -96,7 +101,7 @@ fn networks_for(
         .collect()
 }
 
-/// Networks of those of these tasks that have not ended.
+/// Returns the ids of the networks of the non-terminal `tasks`.
 pub(super) fn networks_used(tasks: &BTreeMap<TaskId, Assignment>) -> BTreeSet<NetworkId> {
     let open = tasks.values().filter(|assignment| is_open(&assignment.task));
     open.flat_map(|assignment| networks_named(&assignment.template))
@@ -104,7 +109,8 @@ pub(super) fn networks_used(tasks: &BTreeMap<TaskId, Assignment>) -> BTreeSet<Ne
 }
 
 impl Assignment {
-    /// Whether both ask the same of the agent. What the agent reported itself is not echoed.
+    /// Returns whether both assignments have the same desired state. Ignores the task status, so an agent's
+    /// own reports are not echoed back to it.
     #[must_use]
     pub fn asks_the_same(&self, other: &Self) -> bool {
         self.task.id == other.task.id
@@ -126,7 +132,8 @@ impl Assignment {
     }
 }
 
-/// A task whose revision is gone cannot be described; the state keeps revisions as long as their tasks.
+/// Builds the assignment for a task. Returns `None` if the task's revision is missing, which should not
+/// happen: revisions are kept as long as their tasks.
 pub(super) fn assignment(
     state: &State,
     task: &Arc<Task>,

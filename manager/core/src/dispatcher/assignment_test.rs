@@ -15,7 +15,8 @@ use super::assignments_for;
 use crate::dispatcher::content::may_fetch;
 use crate::fixture::Fixture;
 
-/// A template with a secret, a network and an image of a registry that the cluster has credentials for.
+/// Builds a template with a secret, a network, and an image from a registry for which the cluster has
+/// credentials.
 fn template(fixture: &mut Fixture) -> (TaskTemplate, VersionId) {
     let now = fixture.now;
     let (secret, network) = (fixture.ids.secret(now), fixture.ids.network(now));

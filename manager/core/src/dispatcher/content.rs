@@ -1,4 +1,5 @@
-//! Which bytes a node may see: those of the versions that its tasks use while they have not ended.
+//! Access control for secrets and configs. A node may fetch only the versions used by its non-terminal tasks
+//! that should run.
 
 use shoal_proto::container::ContainerSpec;
 use shoal_proto::content::{ContentForm, ContentVersion};
@@ -10,17 +11,18 @@ use crate::state::State;
 /// One version of a secret or config that a task uses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContentRef {
-    /// Which version.
+    /// The version's id.
     pub version: VersionId,
-    /// Of its bytes.
+    /// Digest of the data.
     pub digest: Digest,
-    /// How many bytes.
+    /// Size of the data.
     pub size_bytes: u64,
-    /// Whether the node fills them in.
+    /// Whether the data is a template that the agent renders.
     pub form: ContentForm,
 }
 
-/// All versions of secrets and configs that a container uses and the state has, in order.
+/// Returns the secret and config versions that `container` uses, sorted and deduplicated. Skips versions that
+/// are missing from the state.
 #[must_use]
 pub fn contents_of(state: &State, container: &ContainerSpec) -> Vec<ContentRef> {
     let secrets = container.secrets.iter().filter_map(|used| {
@@ -37,7 +39,8 @@ pub fn contents_of(state: &State, container: &ContainerSpec) -> Vec<ContentRef> 
     found
 }
 
-/// The digest of a version's bytes, if a task on this node uses it and has not ended.
+/// Returns the digest of `version` if `node` may fetch it: a non-terminal task on the node uses it and should
+/// run.
 #[must_use]
 pub fn may_fetch(state: &State, node: NodeId, version: VersionId) -> Option<Digest> {
     state

@@ -1,4 +1,5 @@
-//! From one set to the next: what changed, and the explicit word for what is to go.
+//! Incremental updates of a node's assignment set. A diff lists the changed tasks and networks, and every
+//! removal explicitly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,31 +15,31 @@ use super::view::{self, view_for};
 use crate::orchestrator::slot::is_open;
 use crate::state::{Event, Object, State};
 
-/// What leads from the set of one index to that of a later one.
+/// The changes between a node's assignment sets at two log indexes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Difference {
-    /// Whose.
+    /// The cluster id.
     pub cluster: Option<ClusterId>,
-    /// Of the later set.
+    /// The cluster's incarnation in the newer set.
     pub incarnation: u64,
-    /// Index of the set it stands on.
+    /// Index of the set that this diff applies to.
     pub from_index: u64,
-    /// Index of the set it leads to.
+    /// Index of the resulting set.
     pub index: u64,
-    /// Tasks that came or are asked something else.
+    /// New and changed assignments.
     pub tasks: Vec<Assignment>,
-    /// Tasks that ended and were forgotten: what is left of them goes.
+    /// Tasks that ended and were deleted. The agent removes their remaining resources.
     pub removed_tasks: Vec<TaskId>,
-    /// Networks that came, or of which the node has another part.
+    /// Networks that are new to the node, or on which the node's block changed.
     pub networks: Vec<Arc<Network>>,
-    /// Networks that no task of the node uses any more.
+    /// Networks that the node's tasks no longer use.
     pub removed_networks: Vec<NetworkId>,
-    /// What the node must know of networks that it did not know before.
+    /// Changes to the node's network view.
     pub view: ViewChange,
 }
 
 impl Difference {
-    /// What leads from `old` to `new`.
+    /// Computes the diff from `old` to `new`.
     #[must_use]
     pub fn between(old: &AssignmentSet, new: &AssignmentSet) -> Self {
         let changed = |task: &&Assignment| {
@@ -59,7 +60,8 @@ impl Difference {
         }
     }
 
-    /// Whether nothing is asked that was not asked before: then it need not be sent, only acknowledged for.
+    /// Returns whether the diff has no changes. An empty diff need not be sent; its index only has to be
+    /// acknowledged on the node's behalf.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.tasks.is_empty()
@@ -71,8 +73,11 @@ impl Difference {
 }
 
 impl AssignmentSet {
-    /// Becomes the set of a later state, by what lies between the two; none: nobody knows, or it concerns everything. What
-    /// leads from one to the other costs what changed for this node, and next to nothing where that is nothing.
+    /// Updates the set to match `state` and returns the diff.
+    ///
+    /// `news` holds the events since the set's index, and the cost is proportional to the changes that affect
+    /// this node. If it is `None`, because the events are unknown or affect all assignments, the whole set is
+    /// recomputed.
     pub fn follow(&mut self, state: &State, news: Option<&News<'_>>) -> Difference {
         let node = self.view.node;
         let Some(news) = news else {
@@ -114,7 +119,7 @@ impl AssignmentSet {
         difference
     }
 
-    /// Tasks of the node that may be asked something else, or of which something else is said.
+    /// Returns the node's tasks for which the plan or the service metadata may have changed.
     fn touched_by(&self, news: &News<'_>) -> BTreeSet<TaskId> {
         let own = news.planned.iter().filter(|(node, _)| *node == self.view.node);
         let mut touched: BTreeSet<TaskId> = own.map(|(_, task)| *task).collect();
@@ -126,7 +131,8 @@ impl AssignmentSet {
         touched
     }
 
-    /// Takes a task as it is now. Whether the node may carry other networks for it.
+    /// Recomputes one task's assignment and records any change in `difference`. Returns whether the node's
+    /// set of networks may have changed.
     fn look_at(
         &mut self,
         state: &State,
@@ -151,7 +157,8 @@ impl AssignmentSet {
         moves
     }
 
-    /// Takes the networks of all tasks as the node sees them now. What was asked for of a network never changes.
+    /// Recomputes the networks of the node's tasks. Compares only the node's gateway, because a network's
+    /// spec is immutable.
     fn look_at_networks(&mut self, state: &State, difference: &mut Difference) {
         let node = self.view.node;
         let used = networks_used(&self.tasks);
@@ -172,7 +179,7 @@ impl AssignmentSet {
         }
     }
 
-    /// Takes what is known of tasks that are asked the same as before.
+    /// Refreshes the tasks that changed only in their status. These are not part of the diff.
     fn take_reports(&mut self, state: &State, news: &News<'_>) {
         let own = news.reported.iter().filter(|(node, _)| *node == self.view.node);
         for (_, id) in own {
@@ -182,7 +189,7 @@ impl AssignmentSet {
         }
     }
 
-    /// Carries a difference out, as an agent would. None when it does not stand on this set.
+    /// Applies a diff as an agent would. Returns `None` if the diff is not based on this set.
     #[must_use]
     pub fn advanced(mut self, difference: Difference) -> Option<Self> {
         if difference.from_index != self.index || difference.cluster != self.cluster {
@@ -209,7 +216,8 @@ impl AssignmentSet {
     }
 }
 
-/// Whether a node sees something else of a network. What was asked for never changes.
+/// Returns whether `event` creates or deletes a network, or changes the node's gateway on one. A network's
+/// spec is immutable.
 fn is_seen_anew(event: &Event, node: NodeId) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Network(before)), Some(Object::Network(after))) => {
@@ -219,7 +227,7 @@ fn is_seen_anew(event: &Event, node: NodeId) -> bool {
     }
 }
 
-/// Networks that came or of which something else is asked.
+/// Returns the networks in `new` that are missing from `old` or differ from it.
 fn changed_networks(
     old: &BTreeMap<NetworkId, Arc<Network>>,
     new: &BTreeMap<NetworkId, Arc<Network>>,

@@ -5,7 +5,7 @@ use crate::dispatcher::assignment::{AssignmentSet, assignments_for};
 use crate::fixture::Fixture;
 use crate::state::Group;
 
-/// Whether an agent that carries the difference out asks of itself what the newer set asks.
+/// Asserts that applying the diff between `old` and `new` to `old` yields `new`.
 fn leads_to(old: &AssignmentSet, new: &AssignmentSet) {
     let advanced = old.clone().advanced(Difference::between(old, new)).unwrap();
     assert_eq!(

@@ -1,5 +1,8 @@
-//! Whether a node is ready, down, or has a silent Engine. Decided from heartbeats by the leader's monotonic
-//! time; only the transition is replicated. A new leader grants every node a fresh deadline.
+//! Node failure detection. Decides from heartbeats whether a node is ready, is down, or has an unresponsive
+//! Engine.
+//!
+//! Deadlines use the leader's monotonic clock, and only state transitions are replicated. A new leader gives
+//! every node a fresh deadline.
 
 use std::sync::Arc;
 
@@ -13,22 +16,22 @@ use super::seen::{Seen, SeenNode};
 use crate::state::{Change, Group, State};
 use crate::step::Step;
 
-/// A node that no leader has heard yet may take this many times the usual silence: its agent has to find the new
-/// leader first. Swarm grants the same.
+/// Multiplier of the heartbeat timeout for nodes that have not yet connected to a new leader, because their
+/// agents must find it first. Swarm uses the same factor.
 pub const NEW_LEADER_FACTOR: u64 = 2;
 
-/// What an agent says of its host when a session begins.
+/// The host information that an agent sends when it opens a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrival {
-    /// What the host is.
+    /// The host's description.
     pub description: NodeDescription,
-    /// Changes with every boot.
+    /// The host's boot id, which changes with every boot.
     pub boot_id: String,
-    /// Where the host is reached.
+    /// The host's address.
     pub addr: Option<std::net::IpAddr>,
 }
 
-/// The silence after which a node is down.
+/// Returns how long a node may go without a heartbeat before it is down.
 #[must_use]
 pub fn silence_max_ms(spec: &ClusterSpec) -> u64 {
     missed_ms(spec, spec.heartbeat_period_ms)
@@ -38,8 +41,8 @@ fn missed_ms(spec: &ClusterSpec, period_ms: u64) -> u64 {
     period_ms.saturating_mul(u64::from(spec.heartbeat_misses))
 }
 
-/// The epoch of the next session of a node, and what to propose when it begins: the node is ready from then on,
-/// and reports of earlier sessions no longer count.
+/// Returns the epoch of a node's new session and the change to propose for it. The change marks the node
+/// ready and invalidates reports from earlier sessions.
 #[must_use]
 pub fn arrival(node: &Node, arrival: Arrival, now: Timestamp) -> (u64, Change) {
     let epoch = node.status.epoch + 1;
@@ -62,7 +65,7 @@ pub fn arrival(node: &Node, arrival: Arrival, now: Timestamp) -> (u64, Change) {
     )
 }
 
-/// What became of every node, and when the next could be down.
+/// Checks every node. Returns the node state changes and the earliest deadline.
 #[must_use]
 pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> Step {
     let mut step = Step::default();
@@ -76,23 +79,23 @@ pub fn decide(state: &State, seen: &Seen, now: Timestamp) -> Step {
     step
 }
 
-/// Decides as [`decide`] does, but visits the ready nodes only when one of them can have changed.
+/// A cache for [`decide`] that rescans the ready nodes only when one of them may have changed.
 #[derive(Debug, Default)]
 pub struct LivenessCache(Option<Scan>);
 
-/// A visit to every node that changed none of them.
+/// The result of a full scan that changed no node.
 #[derive(Debug)]
 struct Scan {
     state: State,
     revision: (Timestamp, u64),
     /// The earliest deadline.
     due: Option<Timestamp>,
-    /// A heartbeat can change these.
+    /// Nodes that a heartbeat can make ready. They are checked on every call.
     not_ready: Vec<Arc<Node>>,
 }
 
 impl LivenessCache {
-    /// The changes of node states, and when to decide again.
+    /// Returns the node state changes and the time of the next check.
     pub fn decide(&mut self, state: &State, seen: &Seen, now: Timestamp) -> Step {
         let still_holds = |scan: &&mut Scan| {
             scan.revision == seen.revision()
@@ -154,7 +157,7 @@ fn record(step: &mut Step, node: &Node, verdict: Verdict, now: Timestamp) {
     }
 }
 
-/// What a node is, why, and when that could change by time alone.
+/// A node's computed state, its reason, and the time when a timeout could change it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Verdict {
     state: NodeState,
@@ -164,7 +167,7 @@ struct Verdict {
 
 fn judge_heard(node: &Node, heard: &SeenNode, spec: &ClusterSpec, now: Timestamp) -> Verdict {
     if heard.epoch != node.status.epoch {
-        // Its arrival is on its way through the log; nothing is decided before it is there.
+        // The session's epoch is not committed yet. Wait for it.
         return stays(node, None);
     }
     if heard.shutting_down {
@@ -203,14 +206,16 @@ fn judge_heard(node: &Node, heard: &SeenNode, spec: &ClusterSpec, now: Timestamp
     }
 }
 
-/// Missing knowledge means wait; only a node that was up in the state can be found missing.
+/// Evaluates a node that has not connected to this leader. It keeps its state until the deadline, and only a
+/// node that is recorded as up can time out.
 fn judge_unheard(node: &Node, seen: &Seen, spec: &ClusterSpec, now: Timestamp) -> Verdict {
     if matches!(node.status.state, NodeState::Unknown | NodeState::Down) {
         return stays(node, None);
     }
     let (led_since, usual_ms) = (seen.led_since(), silence_max_ms(spec));
-    // A host whose manager and agent are both unreachable most likely failed before the election, so its deadline is shorter:
-    // 2.5 heartbeat periods by default. A live agent abandons a frozen manager within that time, counted from the freeze.
+    // If both the manager and the agent of a host are unreachable, the host most likely failed before the
+    // election. Its deadline is shorter: 2.5 heartbeat periods by default. A live agent abandons a frozen
+    // manager within that time, counted from the freeze.
     let failed_host_ms = usual_ms.saturating_sub(spec.heartbeat_period_ms / 2);
     let limit_ms = if seen.is_manager_unreachable(node.id) {
         failed_host_ms
@@ -250,7 +255,7 @@ fn seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }
 
-/// Nodes that are ready and were heard by this leader.
+/// Returns the ready nodes that have connected to this leader.
 pub fn heard_and_ready<'a>(state: &'a State, seen: &'a Seen) -> impl Iterator<Item = NodeId> + 'a {
     state
         .nodes()

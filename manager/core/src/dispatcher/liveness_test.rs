@@ -10,7 +10,7 @@ use crate::dispatcher::seen::{EngineVoice, Seen};
 use crate::fixture::Fixture;
 use crate::state::Change;
 
-/// A cluster with one ready node and a leader that has begun now.
+/// Creates a cluster with one ready node and a newly elected leader.
 fn one_node() -> (Fixture, NodeId, Seen) {
     let mut fixture = Fixture::new();
     let node = fixture.node();
@@ -22,7 +22,7 @@ fn session(fixture: &mut Fixture) -> SessionId {
     fixture.ids.session(fixture.now)
 }
 
-/// Decides and carries out; returns the node's state and when to look again.
+/// Runs and applies a liveness check. Returns the node's state and the time of the next check.
 fn look(fixture: &mut Fixture, seen: &Seen, node: NodeId) -> (NodeState, Option<Timestamp>) {
     let step = decide(&fixture.state, seen, fixture.now);
     fixture.groups(step.groups);
@@ -225,7 +225,7 @@ proptest! {
         let mut fixture = Fixture::new();
         let (mut seen, mut expected) = (Seen::new(fixture.now), BTreeMap::new());
         for how in heard {
-            // The last kind is no node any more.
+            // Case 3 is a node that is no longer in the state.
             let node = if how == 3 { fixture.ids.node(fixture.now) } else { fixture.node() };
             if how > 0 {
                 let (session, late_ms) = (session(&mut fixture), if how == 1 { 0 } else { 1_000 });

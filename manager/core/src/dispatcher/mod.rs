@@ -1,5 +1,18 @@
-//! Between the state and the agents: what each node must run, what to answer its reports, and whether it lives.
-//! Pure: sessions and sockets are the manager's.
+//! The dispatcher's logic: the interface between the cluster state and the agents. This module does no I/O;
+//! the manager owns the sessions and sockets.
+//!
+//! ```text
+//! State ──► assignment set and network view ──► diff ──► agent
+//! agent ──► heartbeats ──► Seen ──► liveness ──► node state changes to propose
+//! agent ──► unknown containers ──► keep or remove
+//! ```
+//!
+//! A node's assignment set is a pure function of the state. After the first full set, the dispatcher updates
+//! it incrementally from the state's events and sends only the diff. The incremental result must equal a full
+//! recomputation.
+//!
+//! An agent never removes a container merely because its task is missing from a set. Every removal is
+//! explicit.
 
 pub mod assignment;
 pub mod content;

@@ -1,4 +1,4 @@
-//! Sorts the events that concern one node by their effect on its assignments. Reads no state.
+//! Classifies the events that concern one node by their effect on its assignments. Does not read the state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,23 +10,24 @@ use super::view::is_told_apart;
 use crate::orchestrator::slot::is_open;
 use crate::state::{Batch, Event, Object};
 
-/// What lies between two states, sorted by whom it concerns.
+/// The events between two states, grouped by the part of an assignment set that they affect.
 #[derive(Debug, Default)]
 pub struct News<'e> {
-    /// Tasks with a node that were only reported on: the same is asked of them as before.
+    /// Assigned tasks that changed only in their status and did not become terminal.
     pub(super) reported: Vec<(NodeId, TaskId)>,
-    /// Tasks with a node that came, went, ended, or are asked something else.
+    /// Assigned tasks that were created, were deleted, became terminal or have a changed plan.
     pub(super) planned: Vec<(NodeId, TaskId)>,
-    /// Services of which something else is said to their tasks.
+    /// Services with a changed name, stack or labels.
     pub(super) described: BTreeSet<ServiceId>,
-    /// What became of networks.
+    /// Network events.
     pub(super) networks: Vec<&'e Event>,
-    /// What may change the view of some node.
+    /// Events that may change a network view.
     pub(super) views: Vec<&'e Event>,
 }
 
 impl<'e> News<'e> {
-    /// Sorts the events that concern the node with this view. `None` if its whole set must be recomputed.
+    /// Classifies the events that concern the node with this view. Returns `None` if its whole set must be
+    /// recomputed.
     #[must_use]
     pub fn of(batches: &'e [Arc<Batch>], view: &View) -> Option<Self> {
         let mut news = Self::default();
@@ -55,7 +56,8 @@ impl<'e> News<'e> {
     }
 }
 
-/// Whether an agent's report alone changed a task, and it goes on. What is asked of a task has a version of its own.
+/// Returns whether `event` is only a status report that leaves the task as terminal or non-terminal as
+/// before. A plan change would raise `meta.version`.
 fn is_reported(event: &Event) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Task(before)), Some(Object::Task(after))) => {
@@ -65,7 +67,7 @@ fn is_reported(event: &Event) -> bool {
     }
 }
 
-/// Whether something else is said of a service's tasks.
+/// Returns whether `event` changes the service metadata that assignments include.
 fn is_described_anew(event: &Event) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Service(before)), Some(Object::Service(after))) => {

@@ -1,36 +1,37 @@
-//! What to answer an agent that finds containers of its cluster which are not in its set: keep, or remove.
-//! Only the second is a word to stop anything, and it is given only where the state proves it.
+//! Decides whether an agent keeps or removes containers that belong to the cluster but are not in its
+//! assignment set. A container is removed only if the state proves that it is obsolete.
 
 use shoal_proto::cluster::Recovery;
 use shoal_proto::id::{NodeId, TaskId};
 
 use crate::state::State;
 
-/// The highest set an agent has obeyed.
+/// The version of the newest assignment set that an agent has applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Obeyed {
-    /// The cluster's incarnation in it.
+    /// The set's cluster incarnation.
     pub incarnation: u64,
-    /// The index in it.
+    /// The set's log index.
     pub index: u64,
 }
 
-/// What to do with a container that is in no set.
+/// The action for a container that is not in the agent's assignment set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// Leave it as it is: it is, or may be, yet to come in a set, or an operator must say.
+    /// Leave the container alone. Its task may appear in a later set, or an operator must decide.
     Keep,
-    /// It ended, was superseded, or never was: stop and remove it.
+    /// Stop and remove the container. Its task has ended, was superseded or never existed.
     Remove,
 }
 
-/// One verdict per reported task, in the order they were reported.
+/// Returns a decision for each reported task, in the same order.
 ///
-/// - A task that the state has on this node is kept: the set says what becomes of it.
-/// - A task that the state has on another node is a copy and goes: a task has one node for ever.
-/// - A task that the state does not have goes, if the state is at least as new as all the agent has obeyed and
-///   as the task itself: then it was here once and was forgotten, or never was.
-/// - Under a newer incarnation than the agent's, nothing goes until an operator says so; nor does a stray.
+/// - A task that is assigned to this node is kept. The assignment set controls it.
+/// - A task that is assigned to another node is a duplicate and is removed, because a task never changes
+///   nodes.
+/// - An unknown task is removed if the state is at least as new as both the agent's applied version and the
+///   task's id. The task was then either deleted or never existed.
+/// - If the incarnations differ, or the task is a stray, it is kept until an operator requests a purge.
 #[must_use]
 pub fn judge(state: &State, node: NodeId, obeyed: Obeyed, reported: &[TaskId]) -> Vec<(TaskId, Verdict)> {
     reported
@@ -39,7 +40,7 @@ pub fn judge(state: &State, node: NodeId, obeyed: Obeyed, reported: &[TaskId]) -
         .collect()
 }
 
-/// Whether a task may have been made by managers that were lost before the survivor heard of it.
+/// Returns whether an unknown task was created in the period for which a recovery lost the log.
 #[must_use]
 pub fn is_stray(state: &State, id: TaskId) -> bool {
     let recovery = state.cluster().and_then(|cluster| cluster.recovery);
@@ -55,7 +56,7 @@ fn judge_one(state: &State, node: NodeId, obeyed: Obeyed, id: TaskId) -> Verdict
     if (cluster.incarnation != obeyed.incarnation && !purged) || is_stray(state, id) {
         return Verdict::Keep;
     }
-    // The indexes of two incarnations do not compare.
+    // Indexes of different incarnations are not comparable.
     let behind = !purged && state.index() < obeyed.index;
     match state.task(id) {
         Some(task) if task.plan.node.is_some_and(|other| other != node) => Verdict::Remove,

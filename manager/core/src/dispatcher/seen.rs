@@ -1,8 +1,8 @@
-//! What a leader has heard from the agents and does not store: a plain value, fed by the sessions, made anew by
-//! every leader and filled by the agents' full reports.
+//! The leader's in-memory record of agent sessions, heartbeats and task progress. It is not replicated: each
+//! leader starts empty and fills it from the agents' full reports.
 //!
-//! Only three things may be decided from it: ready or down, a progress deadline, and "all have acknowledged".
-//! What is missing here means: wait.
+//! Only three decisions may depend on it: node liveness, progress deadlines, and whether all nodes have
+//! acknowledged an index. If an entry is missing, the leader must wait.
 
 use imbl::OrdMap;
 use shoal_proto::id::{NodeId, SessionId, TaskId};
@@ -11,8 +11,8 @@ use shoal_proto::time::Timestamp;
 
 use crate::state::State;
 
-/// All that was heard since this leader began. Times are the leader's cluster time, which only its monotonic
-/// clock moves; none of them is ever stored.
+/// The agent data received since this leader was elected. All times are in the leader's cluster time, which
+/// only its monotonic clock advances. They are never stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Seen {
     led_since: Timestamp,
@@ -24,75 +24,75 @@ pub struct Seen {
     changes: u64,
 }
 
-/// What was heard of one node.
+/// The session and heartbeat state of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeenNode {
-    /// Its session, the newest.
+    /// The node's newest session.
     pub session: SessionId,
     /// The session's epoch.
     pub epoch: u64,
     /// Whether the session is open.
     pub connection: Connection,
-    /// When it last spoke.
+    /// Time of the last heartbeat, or of the session's start.
     pub heard_at: Timestamp,
-    /// Since when its Engine has not answered.
+    /// When the node's Engine stopped responding. `None` while it responds.
     pub engine_silent_since: Option<Timestamp>,
     /// The agent reported in this session that its host is shutting down.
     pub shutting_down: bool,
-    /// Index of the newest assignments it has carried out.
+    /// Index of the newest assignment set that the agent has applied.
     pub applied_index: u64,
-    /// How often it was last told to speak; none: it was not told, and does as the cluster's rules say.
+    /// The heartbeat period last sent to the agent. If `None`, the cluster's setting applies.
     pub period_ms: Option<u64>,
 }
 
 /// Whether a session is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Connection {
-    /// It is.
+    /// The session is open.
     Open,
-    /// It ended; the node may be about to come back.
+    /// The session has ended. The node may still reconnect.
     Closed,
 }
 
-/// How a node's Engine does.
+/// The health of a node's Docker Engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EngineVoice {
-    /// It answers.
+    /// The Engine responds.
     Answering,
-    /// It does not.
+    /// The Engine does not respond.
     Silent,
 }
 
-/// How far a task is between two replicated states.
+/// A task's progress between two replicated states.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// Who says so.
+    /// The reporting node.
     pub node: NodeId,
     /// `Accepted`, `Preparing` or `Starting`.
     pub state: TaskState,
-    /// The agent's words.
+    /// The agent's progress message.
     pub message: String,
-    /// Since when it is in that state.
+    /// When the task entered this state.
     pub since: Timestamp,
-    /// When it last said something new.
+    /// When the state or the message last changed.
     pub moved_at: Timestamp,
 }
 
-/// Why something that was heard does not count.
+/// The reason that a message from an agent is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SeenError {
-    /// Another session took its place, or this leader never knew it.
+    /// The session was replaced by a newer one, or is unknown to this leader.
     #[error("session {session} of node {node} is not the one that is open here: open another")]
     Stale {
-        /// Whose.
+        /// The session's node.
         node: NodeId,
-        /// Which.
+        /// The rejected session.
         session: SessionId,
     },
 }
 
 impl Seen {
-    /// A leader that begins at `now` and has heard nothing.
+    /// Creates an empty record for a leader elected at `now`.
     #[must_use]
     pub fn new(now: Timestamp) -> Self {
         Self {
@@ -105,54 +105,56 @@ impl Seen {
         }
     }
 
-    /// Records the nodes whose manager does not respond to Raft.
+    /// Records the nodes with a manager that does not respond to Raft.
     pub fn set_unreachable_managers(&mut self, nodes: Vec<NodeId>) {
         self.changes += u64::from(self.unreachable_managers != nodes);
         self.unreachable_managers = nodes;
     }
 
-    /// Changes whenever a ready node's deadline may have become earlier. A heartbeat only postpones a deadline, and does not count.
+    /// Returns a value that changes whenever a ready node's deadline may have moved earlier. Heartbeats only
+    /// postpone deadlines, so they do not change it.
     #[must_use]
     pub fn revision(&self) -> (Timestamp, u64) {
         (self.led_since, self.changes)
     }
 
-    /// Whether the manager on a node does not respond to Raft.
+    /// Returns whether the manager on `node` does not respond to Raft.
     #[must_use]
     pub fn is_manager_unreachable(&self, node: NodeId) -> bool {
         self.unreachable_managers.contains(&node)
     }
 
-    /// When this leader began.
+    /// Returns the time when this leader was elected.
     #[must_use]
     pub fn led_since(&self) -> Timestamp {
         self.led_since
     }
 
-    /// The time of the most recent first session with this leader. Reconnects do not count.
+    /// Returns the last time that a node opened its first session with this leader. Reconnects do not count.
     #[must_use]
     pub fn last_arrival(&self) -> Timestamp {
         self.last_arrival
     }
 
-    /// What was heard of a node; none means: wait.
+    /// Returns a node's session state. `None` means that the node has not connected yet, and the caller must
+    /// wait.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&SeenNode> {
         self.nodes.get(&node)
     }
 
-    /// All nodes that were heard, in the order of their ids.
+    /// Returns all nodes that have connected to this leader, ordered by id.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &SeenNode)> {
         self.nodes.iter().map(|(id, seen)| (*id, seen))
     }
 
-    /// How far a task is; none means: as the state says.
+    /// Returns a task's unreplicated progress. `None` means that the stored status applies.
     #[must_use]
     pub fn progress(&self, task: TaskId) -> Option<&Progress> {
         self.tasks.get(&task)
     }
 
-    /// A session of a node begins; it takes the place of any other of that node.
+    /// Records a new session, which replaces the node's previous one.
     pub fn session_opened(&mut self, node: NodeId, session: SessionId, epoch: u64, now: Timestamp) {
         let applied_index = self.nodes.get(&node).map_or(0, |before| before.applied_index);
         let connection = Connection::Open;
@@ -172,17 +174,18 @@ impl Seen {
         self.changes += 1;
     }
 
-    /// A session ended. The node is not down for that: it has its deadline to come back.
+    /// Records the end of a session. This does not mark the node down: it can reconnect until its heartbeat
+    /// deadline.
     pub fn session_closed(&mut self, node: NodeId, session: SessionId) {
         if let Ok(seen) = self.current(node, session) {
             seen.connection = Connection::Closed;
         }
     }
 
-    /// A node spoke.
+    /// Records a heartbeat.
     ///
     /// # Errors
-    /// When the session is not the node's newest.
+    /// Fails if `session` is not the node's newest session.
     pub fn heartbeat(
         &mut self,
         node: NodeId,
@@ -196,21 +199,21 @@ impl Seen {
         Ok(())
     }
 
-    /// A node is told how often to speak. It is judged by that until it is told otherwise: a shorter period that is on its
-    /// way to it must not make it look silent.
+    /// Records the heartbeat period sent to a node. The node's timeout is based on this value, so that a
+    /// shorter period that the node has not yet received cannot make it time out.
     ///
     /// # Errors
-    /// When the session is not the node's newest.
+    /// Fails if `session` is not the node's newest session.
     pub fn told_period(&mut self, node: NodeId, session: SessionId, period_ms: u64) -> Result<(), SeenError> {
         let before = self.current(node, session)?.period_ms.replace(period_ms);
         self.changes += u64::from(before != Some(period_ms));
         Ok(())
     }
 
-    /// A node says how its Engine does.
+    /// Records the health of a node's Engine.
     ///
     /// # Errors
-    /// When the session is not the node's newest.
+    /// Fails if `session` is not the node's newest session.
     pub fn engine(
         &mut self,
         node: NodeId,
@@ -230,17 +233,17 @@ impl Seen {
     /// Records that a node's host is shutting down. Only a new session clears this.
     ///
     /// # Errors
-    /// When the session is not the node's newest.
+    /// Fails if `session` is not the node's newest session.
     pub fn host_shutdown(&mut self, node: NodeId, session: SessionId) -> Result<(), SeenError> {
         self.current(node, session)?.shutting_down = true;
         self.changes += 1;
         Ok(())
     }
 
-    /// A node says how far one of its tasks is. States that are replicated clear what was heard before.
+    /// Records a task's progress. A report of a replicated state clears the entry.
     ///
     /// # Errors
-    /// When the session is not the node's newest.
+    /// Fails if `session` is not the node's newest session.
     pub fn task(&mut self, task: TaskId, session: SessionId, progress: Progress) -> Result<(), SeenError> {
         self.current(progress.node, session)?;
         if !is_transient(progress.state) {
@@ -263,8 +266,8 @@ impl Seen {
         Ok(())
     }
 
-    /// Which of these nodes are not known to have carried out the assignments of `index`. A node that was not
-    /// heard is among them: its knowledge is missing.
+    /// Returns those of `nodes` that have not acknowledged the assignments at `index`, including nodes that
+    /// have not connected.
     pub fn lagging<'a>(
         &'a self,
         nodes: impl IntoIterator<Item = NodeId> + 'a,
@@ -275,7 +278,7 @@ impl Seen {
             .filter(move |node| self.node(*node).is_none_or(|seen| seen.applied_index < index))
     }
 
-    /// Forgets nodes and tasks that the state no longer has, and progress of tasks that ended.
+    /// Removes nodes and tasks that are no longer in the state, and the progress of terminal tasks.
     pub fn forget_gone(&mut self, state: &State) {
         // Both are sorted by id, and a merge is faster than a lookup for each node.
         let mut known = state.nodes().map(|node| node.id).peekable();
@@ -309,7 +312,7 @@ fn remove_unless<K: Ord + Copy, V: Clone>(map: &mut OrdMap<K, V>, mut stays: imp
     }
 }
 
-/// States that are told and not replicated.
+/// Returns whether `state` is reported to the leader but not replicated.
 #[must_use]
 pub fn is_transient(state: TaskState) -> bool {
     matches!(

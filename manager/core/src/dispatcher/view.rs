@@ -1,5 +1,7 @@
-//! What a node must know of the cluster's networks, as a function of the state: those it carries with all that is on
-//! them, and every service that publishes ports. Which packets go where is the agent's to carry out.
+//! Computes a node's network view from the state.
+//!
+//! The view contains the networks that the node's tasks are attached to, the services and endpoints on those
+//! networks, and every service that publishes ports. The agent derives its packet forwarding from the view.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +26,7 @@ use crate::state::{Event, Object, ObjectKey, State};
 /// The length of a container's default hostname.
 const SHORT_ID_CHARS: usize = 12;
 
-/// What a node must know at the state's index.
+/// Computes the complete network view of `node`.
 #[must_use]
 pub fn view_for(state: &State, node: NodeId) -> View {
     let sight = Sight::of(state, node);
@@ -46,21 +48,21 @@ pub fn view_for(state: &State, node: NodeId) -> View {
     view
 }
 
-/// The network on which published ports lead to the tasks of a template.
+/// Returns the network over which the routing mesh forwards published ports to the tasks of `template`.
 #[must_use]
 pub fn mesh_of(state: &State, template: &TaskTemplate) -> Option<NetworkId> {
     let networks = networks_named(template).filter_map(|id| state.network(id));
     way_out(networks.map(AsRef::as_ref)).map(|network| network.id)
 }
 
-/// Whether new connections may go to a task from a node with this view.
+/// Returns whether a node with this view may send new connections to `task`.
 #[must_use]
 pub fn sends_to(view: &View, task: TaskId) -> bool {
     view.endpoints.get(&task).is_some_and(leads_on)
 }
 
-/// Whether new connections may go to a task from anywhere. Its own node sees all of its addresses: what that one does not
-/// send to, nobody does.
+/// Returns whether any node may send new connections to `task`. Checking the task's own node is enough,
+/// because its view has all of the task's addresses.
 #[must_use]
 pub fn is_sent_to(state: &State, task: &Task) -> bool {
     let known = task.plan.node.zip(state.service(task.plan.service));
@@ -76,13 +78,13 @@ fn leads_on(endpoint: &Endpoint) -> bool {
     endpoint.state == EndpointState::Ready && endpoint.addresses.keys().any(leads)
 }
 
-/// Whether new connections are for a task, its node apart.
+/// Returns whether `task` should receive new connections, regardless of the state of its node.
 #[must_use]
 pub fn takes_connections(task: &Task) -> bool {
     task.plan.leaving.is_none() && would_take_connections(task)
 }
 
-/// The same, if nobody had marked it as leaving.
+/// Returns whether `task` would receive new connections if it were not draining.
 #[must_use]
 pub fn would_take_connections(task: &Task) -> bool {
     task.status.state == TaskState::Running
@@ -99,20 +101,20 @@ fn overlay(state: &State) -> Overlay {
     }
 }
 
-/// Networks on which published ports lead to tasks, once for each of these.
+/// Returns the routing mesh network of each endpoint that has one, with duplicates.
 fn meshes(view: &View) -> impl Iterator<Item = NetworkId> + '_ {
     let ends = view.endpoints.values();
     ends.filter_map(|endpoint| endpoint.mesh)
 }
 
-/// Networks that tasks of a node are on.
+/// Returns the networks that the node's non-terminal tasks are attached to.
 fn carried_by(state: &State, node: NodeId) -> BTreeSet<NetworkId> {
     let open = state.tasks_on_node(node).filter(|task| is_open(task));
     let carried = open.flat_map(|task| task.plan.addresses.iter().map(|(network, _)| *network));
     carried.collect()
 }
 
-/// What one node looks at.
+/// Computes the parts of one node's view.
 struct Sight<'a> {
     state: &'a State,
     node: NodeId,
@@ -126,13 +128,15 @@ impl<'a> Sight<'a> {
         Self { state, node, carried }
     }
 
-    /// Networks that tasks of its own are on. Most questions about others need no answer to this one.
+    /// Returns the networks that the node's own tasks are attached to. Computed lazily, because most queries
+    /// about other nodes' tasks do not need it.
     fn carried(&self) -> &BTreeSet<NetworkId> {
         self.carried.get_or_init(|| carried_by(self.state, self.node))
     }
 
-    /// Services with a task or a name on a network that the node carries, those of its own tasks, and those that publish
-    /// ports. Nobody sends to others on the cluster's own network but for these.
+    /// Returns the services in the view: those with a task or a DNS name on one of the node's networks, those
+    /// with a task on the node, and those that publish ports. Sharing only the ingress network does not
+    /// count, because no other service is reachable over it.
     fn services(&self) -> BTreeSet<ServiceId> {
         let state = self.state;
         let mut services: BTreeSet<ServiceId> = state.services_with_ports().collect();
@@ -158,7 +162,7 @@ impl<'a> Sight<'a> {
         services
     }
 
-    /// Whether a service is one of [`Self::services`].
+    /// Returns whether `service` is one of [`Self::services`].
     fn sees(&self, service: &Service) -> bool {
         let publishes = service.removed_at.is_none()
             && service
@@ -176,8 +180,8 @@ impl<'a> Sight<'a> {
             || self.tasks_in_reach(service.id, false).any(|task| here(task))
     }
 
-    /// The tasks of a service that can be in the view. Without a published port or a shared network these are only the node's
-    /// own, which spares every node a pass over a large service.
+    /// Returns the tasks of a service that can be in the view. Without a published port or a shared network
+    /// these are only the node's own tasks, which saves every node a scan of a large service.
     fn tasks_in_reach(
         &self,
         service: ServiceId,
@@ -193,7 +197,8 @@ impl<'a> Sight<'a> {
         )
     }
 
-    /// Networks on which tasks and services are known by name.
+    /// Returns whether the node resolves names on `network`: its tasks are attached to it, and it is not the
+    /// ingress network.
     fn is_named_on(&self, network: NetworkId) -> bool {
         network != ingress_network() && self.carried().contains(&network)
     }
@@ -233,7 +238,8 @@ impl<'a> Sight<'a> {
         .collect()
     }
 
-    /// A task that has not ended, where this node may send to it.
+    /// Builds the endpoint of a task. Returns `None` if the task is terminal or has no address that this node
+    /// can reach.
     fn endpoint(&self, task: &Task, of: &view::Service) -> Option<Endpoint> {
         let node = task.plan.node.filter(|_| is_open(task))?;
         let own = node == self.node;
@@ -272,8 +278,8 @@ impl<'a> Sight<'a> {
         })
     }
 
-    /// The task's hostname, and its short container id while it gets connections. A hostname is left out if it uses a
-    /// placeholder whose value may have changed since the container was created.
+    /// Returns the task's hostname and, while it receives connections, its short container id. Omits a
+    /// hostname with a placeholder that may have changed its value since the container was created.
     fn own_names(&self, task: &Task, service: &view::Service, hostname: Option<&str>) -> Vec<String> {
         let value = |piece| match piece {
             Piece::Text(text) => Some(text.to_owned()),
@@ -298,7 +304,7 @@ impl<'a> Sight<'a> {
         hostname.into_iter().chain(short_id).collect()
     }
 
-    /// Whether a network is one of [`Self::networks`].
+    /// Returns whether `network` is one of [`Self::networks`].
     fn uses(&self, view: &View, network: NetworkId) -> bool {
         self.carried().contains(&network) || meshes(view).any(|mesh| mesh == network)
     }
@@ -311,7 +317,7 @@ impl<'a> Sight<'a> {
             .collect()
     }
 
-    /// A network, in a cluster whose IPv6 addresses begin so.
+    /// Builds the view of a network. `prefix` is the cluster's IPv6 prefix.
     fn network(&self, network: &Network, prefix: Option<Prefix>) -> Option<view::Network> {
         let blocks = network
             .blocks
@@ -341,13 +347,13 @@ impl<'a> Sight<'a> {
         })
     }
 
-    /// Whether the view says anything of what an event changed, or would.
+    /// Returns whether `event` changes an object that is in the view or belongs in it.
     fn is_concerned(&self, view: &View, event: &Event) -> bool {
         let mut sides = [event.before(), event.after()].into_iter().flatten();
         sides.any(|object| self.knows(view, object))
     }
 
-    /// Whether the view says anything of an object, or would.
+    /// Returns whether `object` is in the view or belongs in it.
     fn knows(&self, view: &View, object: &Object) -> bool {
         match object {
             Object::Task(task) => {
@@ -376,8 +382,8 @@ impl<'a> Sight<'a> {
     }
 }
 
-/// Whether an event can change any node's view. Most events cannot. A change of the cluster object recomputes every view and
-/// never reaches this check, and `follow` compares the peers without events.
+/// Returns whether an event can change any node's view. Most events cannot. A change of the cluster object
+/// recomputes every view and never reaches this check, and `follow` compares the peers without events.
 pub(super) fn is_told_apart(event: &Event) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Task(before)), Some(Object::Task(after))) => {
@@ -396,7 +402,7 @@ pub(super) fn is_told_apart(event: &Event) -> bool {
         }
         (Some(Object::Node(before)), Some(Object::Node(after))) => is_lost(before) != is_lost(after),
         (Some(Object::Network(before)), Some(Object::Network(after))) => {
-            // Which addresses rest, and since when a part is not used, is the managers' own matter.
+            // Quarantined addresses and the idle times of blocks are not part of a view.
             before.spec != after.spec || before.subnet != after.subnet || parts(before).ne(parts(after))
         }
         _ => matches!(
@@ -406,12 +412,12 @@ pub(super) fn is_told_apart(event: &Event) -> bool {
     }
 }
 
-/// Whether a task is on a node and has not ended: what others can be told of.
+/// Returns whether `task` is assigned and not terminal, and so can be an endpoint.
 fn is_there(task: &Task) -> bool {
     is_open(task) && task.plan.node.is_some()
 }
 
-/// What each node has of a network.
+/// Returns each node's address block on `network`.
 fn parts(network: &Network) -> impl Iterator<Item = (NodeId, Subnet)> + '_ {
     network.blocks.iter().map(|(node, block)| (*node, block.subnet))
 }

@@ -1,4 +1,5 @@
-//! A view kept up to date at the price of what changed: the same as computing it anew and comparing, item by item.
+//! Incremental updates of a network view. The result equals recomputing the view and diffing it, but the cost
+//! is proportional to the changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +10,11 @@ use super::{Sight, is_there};
 use crate::orchestrator::evict::is_lost;
 use crate::state::{Event, Object, State};
 
-/// Takes what these events changed into the view, and says what that was. They are those that may change a view at all.
-/// None: the node uses other networks than before, and the view is to be computed anew; it is untouched then.
+/// Applies `events` to `view` and returns the changes. The caller passes only the events that can change a
+/// view.
+///
+/// Returns `None` and leaves `view` untouched if the node's set of attached networks has changed. The caller
+/// must then recompute the view.
 pub fn follow(view: &mut View, state: &State, events: &[&Event]) -> Option<ViewChange> {
     let sight = Sight::of(state, view.node);
     let is_own = |event: &&Event| event.object().node() == Some(view.node);
@@ -61,7 +65,7 @@ pub fn follow(view: &mut View, state: &State, events: &[&Event]) -> Option<ViewC
     Some(change)
 }
 
-/// What a view says the node carries: the networks of its own tasks.
+/// Returns the networks of the node's own tasks, according to `view`.
 fn carried(view: &View) -> BTreeSet<NetworkId> {
     let own = view
         .endpoints
@@ -71,15 +75,16 @@ fn carried(view: &View) -> BTreeSet<NetworkId> {
         .collect()
 }
 
-/// What may have to be said anew.
+/// The entries of a view that must be recomputed.
 #[derive(Default)]
 struct Touched {
     services: BTreeSet<ServiceId>,
-    /// Those of which a task came or went: a service is seen for its tasks, whatever they do.
+    /// Services that gained or lost a task. A service's visibility depends on where its tasks are, not on
+    /// their readiness.
     peopled: BTreeSet<ServiceId>,
     tasks: BTreeSet<TaskId>,
     networks: BTreeSet<NetworkId>,
-    /// Those on which published ports lead to another task, or to one less.
+    /// Routing mesh networks that gained or lost an endpoint.
     meshes: BTreeSet<NetworkId>,
 }
 

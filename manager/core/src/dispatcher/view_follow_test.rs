@@ -1,4 +1,4 @@
-//! A view that follows is the view computed anew, whatever happens, and so is a set of assignments.
+//! Randomised tests that incrementally updated views and assignment sets equal fully recomputed ones.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -17,7 +17,7 @@ use crate::dispatcher::news::News;
 use crate::fixture::Fixture;
 use crate::state::{Change, Event, ObjectKey, State};
 
-/// A cluster that changes at random, from one seed.
+/// A cluster that applies seeded random changes.
 struct Chaos {
     fixture: Fixture,
     nodes: Vec<NodeId>,
@@ -180,7 +180,7 @@ impl Chaos {
         }
     }
 
-    /// An agent says how a task does, and nobody asks anything else of it.
+    /// Reports a status for a random task without changing its plan.
     fn report(&mut self) {
         let Some((id, node)) = self.any_task() else {
             return;
@@ -195,7 +195,7 @@ impl Chaos {
         }
     }
 
-    /// The service goes to other networks.
+    /// Gives the service a new revision with a random set of networks.
     fn revise(&mut self, service: ServiceId) {
         let mut on = self.networks.clone();
         on.retain(|_| self.below(2) == 0);
@@ -259,7 +259,7 @@ fn a_view_that_follows_is_the_view_computed_anew() {
     assert!(followed > anew, "{followed} followed, {anew} anew");
 }
 
-/// Lets a set follow to a state. It says and asks what one that is made anew does.
+/// Updates `set` to `state`, and asserts that the set and the diff match a full recomputation.
 fn follows(set: &mut AssignmentSet, state: &State, events: &[Event], at: &str) {
     let (before, anew) = (set.clone(), assignments_for(state, set.view.node));
     let batches = [std::sync::Arc::new(events.to_vec().into())];
@@ -279,7 +279,8 @@ fn a_set_that_follows_asks_what_the_set_made_anew_asks() {
         }
         chaos.fixture.take_events();
         for step in 0..60 {
-            // Who is busy finds several entries at once, and events of some that the state it read has not got.
+            // A busy session handles several entries at once, and may receive events that are newer than the
+            // state that it read.
             for _ in 0..step % 3 {
                 chaos.change();
             }

@@ -18,7 +18,7 @@ fn address(last: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 1, 0, last)
 }
 
-/// A node with a number and an address, as one has whose agent has spoken.
+/// Adds a node with an overlay number and an address, as after its agent's first session.
 fn node(fixture: &mut Fixture) -> NodeId {
     let id = fixture.node();
     let number = u16::try_from(fixture.state.nodes().count()).unwrap();
@@ -39,7 +39,7 @@ fn status(fixture: &mut Fixture, id: NodeId, edit: impl FnOnce(&mut Node)) {
     });
 }
 
-/// A running task with this address on a network.
+/// Adds a running task with the given address on a network.
 fn task(
     fixture: &mut Fixture,
     web: (ServiceId, shoal_proto::id::RevisionId),
@@ -281,7 +281,8 @@ fn where_containers_may_join_by_hand_all_blocks_are_seen_else_the_own_one() {
     }
 }
 
-/// Whether the last entry is looked at by a node, and whether its view is another afterwards.
+/// Applies `change`. Returns whether its last entry is considered relevant to the node `here`, and whether
+/// that node's view changed.
 fn looked(fixture: &mut Fixture, here: NodeId, change: impl FnOnce(&mut Fixture)) -> (bool, bool) {
     let before = view_for(&fixture.state, here);
     change(fixture);

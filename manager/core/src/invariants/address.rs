@@ -1,5 +1,5 @@
-//! Property 34: An address of a network is given once, from the right half of its subnet, and not again before it has
-//! rested; subnets are apart from each other, and so are the nodes' blocks.
+//! Invariant 34: an address has one holder, comes from the correct half of its subnet, and is not reused
+//! during its quarantine. Network subnets do not overlap, and neither do node blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -13,7 +13,8 @@ use shoal_proto::task::Task;
 use super::{Transition, newly_placed};
 use crate::state::{Event, Object, ObjectKey, State};
 
-/// Least time between two holders of an address; said here again, so that a slip elsewhere is found.
+/// Minimum time between two holders of an address. Deliberately duplicates the allocator's constant, so that
+/// a mistake there is detected.
 const REST_MS: u64 = 60_000;
 
 pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
@@ -31,7 +32,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     check_rested(transition, found);
 }
 
-/// Whether a network is new, or its nodes have other parts of it than before.
+/// Returns whether `event` creates a network or changes its subnet or blocks.
 fn gives_subnets(event: &Event) -> bool {
     match (event.before(), event.after()) {
         (Some(Object::Network(before)), Some(Object::Network(after))) => {
@@ -41,7 +42,7 @@ fn gives_subnets(event: &Event) -> bool {
     }
 }
 
-/// The addresses that an object holds, if any: nobody else may have them as long as it does.
+/// Returns the addresses that `object` holds exclusively, if any.
 fn held(object: Option<&Object>) -> Option<&[(NetworkId, Ipv4Addr)]> {
     let addresses = match object? {
         Object::Task(task) if !task.status.state.is_terminal() => &task.plan.addresses,
@@ -83,7 +84,7 @@ fn apart<T: Ord + Display>(what: &str, subnets: impl Iterator<Item = (T, Subnet)
     }
 }
 
-/// Who has the addresses that were given.
+/// Checks that each newly allocated address has one holder and is in the half for tasks.
 fn check_holders(state: &State, given: &BTreeSet<(NetworkId, Ipv4Addr)>, found: &mut Vec<String>) {
     let mut holders: BTreeMap<(NetworkId, Ipv4Addr), ObjectKey> = BTreeMap::new();
     let services = state
@@ -115,7 +116,7 @@ fn is_for_tasks(network: &Network, address: Ipv4Addr) -> bool {
     lower.is_some_and(|lower| lower.contains(address) && lower.first() != address)
 }
 
-/// Judged by the tasks that were there before: of those that were forgotten nothing is left to judge by.
+/// Checks the quarantine against the terminal tasks in the previous state. Deleted tasks cannot be checked.
 fn check_rested(transition: &Transition<'_>, found: &mut Vec<String>) {
     let placed = newly_placed(transition).filter(|task| !task.plan.addresses.is_empty());
     let placed: Vec<&Task> = placed.collect();

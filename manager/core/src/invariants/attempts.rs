@@ -1,5 +1,7 @@
-//! Property 17: What is counted against a slot: ends that were a task's own fault, each once, and nothing else. The loss
-//! of a node, a reboot, an Engine's restart or a drain use up no attempt and delay nothing. No count is forgotten.
+//! Invariant 17: only terminations that are a task's own fault count as restart attempts of its slot, each at
+//! most once, and the count is never lost.
+//!
+//! A node failure, a reboot, an Engine restart or a drain uses no attempt and causes no restart delay.
 
 use shoal_proto::reason::Reason;
 use shoal_proto::service::Slot;
@@ -20,7 +22,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
                 after.key, after.service
             ));
         }
-        // They begin anew with another revision, or when a changed policy lets a slot go on that was spent.
+        // The count resets for a new revision, or when a policy change revives an exhausted slot.
         let counts_on = known.filter(|slot| slot.spent.is_none());
         let had = counts_on.map_or(0, |slot| slot.attempts_total);
         if had > after.attempts_total {
@@ -38,8 +40,8 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// Tasks of the slot whose end by their own fault is answered in this entry: they are told to stop, or, where no history
-/// is kept, forgotten at once.
+/// Counts the slot's tasks that ended by their own fault and that this entry handles: it stops them or, if no
+/// history is kept, deletes them.
 fn own_ends(transition: &Transition<'_>, slot: &Slot) -> u64 {
     let wanted = transition.before.tasks_of_service(slot.service).filter(|before| {
         before.plan.slot == slot.key && before.plan.desired.wants_to_run() && ended_by_itself(before)

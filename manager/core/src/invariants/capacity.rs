@@ -1,5 +1,5 @@
-//! Property 19: A node is never promised beyond what it has, and a port or a named thing of a node, such as a GPU, has one
-//! holder. A replacement that inherits its predecessor's place is counted once with it.
+//! Invariant 19: a node is never overcommitted, and a host port or a named generic resource, such as a GPU,
+//! has one holder. A replacement that inherits its predecessor's reservation counts once together with it.
 
 use std::collections::BTreeMap;
 
@@ -30,17 +30,17 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// One of a node's amounts.
+/// Accessor for one kind of resource.
 pub(super) type Amount = fn(&Resources) -> u64;
 
-/// All of them, by their names.
+/// Every kind of resource, with its name for messages.
 pub(super) const AMOUNTS: [(&str, Amount); 3] = [
     ("nano CPUs", |r| r.nano_cpus),
     ("bytes of memory", |r| r.memory_bytes),
     ("pids", |r| r.pids),
 ];
 
-/// Tasks on a node that have not ended.
+/// Returns the non-terminal tasks on a node.
 pub(super) fn open_tasks(state: &State, node: NodeId) -> impl Iterator<Item = &Task> {
     state
         .tasks_on_node(node)
@@ -48,7 +48,7 @@ pub(super) fn open_tasks(state: &State, node: NodeId) -> impl Iterator<Item = &T
         .filter(|task| !task.status.state.is_terminal())
 }
 
-/// What the tasks of a node were promised, each place once.
+/// Returns the total reservations on a node. An inherited reservation counts once.
 pub(super) fn promised(state: &State, node: NodeId) -> Resources {
     let mut places = BTreeMap::<TaskId, Resources>::new();
     for task in open_tasks(state, node) {
@@ -63,11 +63,12 @@ pub(super) fn promised(state: &State, node: NodeId) -> Resources {
     }
 }
 
-/// How much of an amount a node has for tasks: what is reserved for others is not theirs. None where it does not say.
+/// Returns how much of a resource the node offers to tasks, excluding the amount reserved for the host.
+/// `None` if the node does not report the resource.
 pub(super) fn limit(node: &Node, amount: Amount) -> Option<u64> {
     let all = amount(&node.status.description.as_ref()?.resources);
     let left = all.saturating_sub(amount(&node.plan.reserved));
-    // Zero is what a node says that does not know.
+    // A node reports zero for an unknown amount.
     (all > 0).then(|| left.max(1))
 }
 
@@ -84,7 +85,8 @@ fn widen(place: &mut Resources, by: Resources) {
     place.pids = place.pids.max(by.pids);
 }
 
-/// Only of what the new tasks ask for: a node that has less by now keeps its tasks, and takes others that need none.
+/// Checks only the resources that the new tasks reserve. A node that has lost capacity keeps its tasks, and
+/// still accepts tasks that do not reserve that resource.
 fn check_reservations(state: &State, (id, asked): (NodeId, Resources), found: &mut Vec<String>) {
     let Some(node) = state.node(id) else {
         return;
@@ -100,10 +102,11 @@ fn check_reservations(state: &State, (id, asked): (NodeId, Resources), found: &m
     }
 }
 
-/// Heirs of heirs that are followed at most.
+/// Maximum length of an inheritance chain to follow.
 const HEIRS_MAX: usize = 100;
 
-/// The task whose place this one has: the first of those that inherit one from another on one node, ended or not.
+/// Returns the task that first held this task's reservation: the start of its inheritance chain on the same
+/// node, terminal or not.
 fn place_of(state: &State, task: &Task) -> TaskId {
     let mut place = task;
     for _ in 0..HEIRS_MAX {
@@ -142,7 +145,8 @@ fn check_ports(state: &State, node: NodeId, found: &mut Vec<String>) {
     }
 }
 
-/// Countable things: each name once, and of those without names no more than there are.
+/// Checks generic resources: each named one has one holder, and the discrete ones do not exceed the node's
+/// count.
 fn check_things(state: &State, node: NodeId, found: &mut Vec<String>) {
     let description = state.node(node).and_then(|node| node.status.description.as_ref());
     let Some(has) = description.and_then(|known| known.generic.as_ref()) else {
@@ -238,7 +242,7 @@ mod tests {
         }
     }
 
-    /// A node with two cards and two licences, on which one task has one of each.
+    /// Adds a node with two GPUs and two licences, and a task that holds one of each.
     fn lent(fixture: &mut Fixture) -> (shoal_proto::id::NodeId, Things, shoal_proto::id::TaskId) {
         let node = fixture.node();
         fixture.lend(node, "gpu=a,b,licence=2");

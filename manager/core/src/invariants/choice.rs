@@ -1,7 +1,10 @@
-//! What the leader chooses, judged on the state it looked at, so that nothing that happened meanwhile excuses it. What
-//! works is given up last: for a drain only when the replacement runs, or is prepared where both would write to the
-//! same data (30), by a smaller number of replicas only when nothing else is left to go, and by an update only when no
-//! outdated slot is left that does not work (25).
+//! Invariants 16, 25 and 30: the leader stops running tasks last. They are checked against the state that the
+//! leader read, so concurrent changes cannot excuse a bad decision.
+//!
+//! - A drain stops a running task only once its replacement runs, or is prepared if both would write to the
+//!   same data (30).
+//! - A scale-down stops a running task only if every remaining slot has a running task (16).
+//! - An update replaces a running task only if no outdated slot without a running task is left (25).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,7 +42,8 @@ pub(super) fn surge(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// Whether a task goes before the next one runs because both would write to the same data, and the next is prepared.
+/// Returns whether `task` may stop before its replacement runs: the order is stop-first, both would write to
+/// the same data, and the replacement is prepared.
 fn stops_first(state: &State, task: &Task) -> bool {
     let service = state.service(task.plan.service);
     let in_turn = service.is_some_and(|service| order(service) == UpdateOrder::StopFirst);
@@ -64,7 +68,8 @@ pub(super) fn scale_down(transition: &Transition<'_>, found: &mut Vec<String>) {
         };
         let idle = |(_, tasks): &(SlotKey, Vec<&Arc<Task>>)| !tasks.iter().any(|task| runs(task));
         let mut idle = slots(transition.after, service).into_iter().filter(idle);
-        // What is given up beside it, as by an update that steps on, was running when the choice was made.
+        // A slot that this step also stops, for example for an update, was still running when the leader
+        // chose.
         let was_idle = |slot: SlotKey| {
             let mut before = transition.before.tasks_of_slot(service.id, slot);
             !before.any(|other| runs(other) && other.plan.desired.wants_to_run())
@@ -84,7 +89,7 @@ pub(super) fn update_order(transition: &Transition<'_>, found: &mut Vec<String>)
         let Some((older, Reason::Updated)) = task.plan.replaces() else {
             continue;
         };
-        // One on a drained node has to go anyway.
+        // A task on a drained node must be replaced anyway.
         let works = |older: &Arc<Task>| runs(older) && is_well(before, older);
         let working = before.task(older).is_some_and(works);
         let rolled = |service: &&Arc<Service>| working && !service.settings.mode.is_job();
@@ -102,9 +107,9 @@ pub(super) fn update_order(transition: &Transition<'_>, found: &mut Vec<String>)
     }
 }
 
-/// Tasks that run and are told to stop in this step.
+/// Returns the running tasks that this step stops.
 fn given_up<'a>(transition: &Transition<'a>) -> impl Iterator<Item = &'a Task> {
-    // Tasks of a job are not kept running for their own sake.
+    // Job tasks have no availability to protect.
     let serves = |task: &Task| {
         let service = transition.before.service(task.plan.service);
         service.is_none_or(|service| !service.settings.mode.is_job())
@@ -122,7 +127,7 @@ fn runs(task: &Task) -> bool {
     task.status.state == TaskState::Running
 }
 
-/// The tasks that should run, by slot.
+/// Returns the tasks that should run, grouped by slot.
 fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<SlotKey, Vec<&'a Arc<Task>>> {
     let mut slots = BTreeMap::<SlotKey, Vec<&'a Arc<Task>>>::new();
     let wanted = state.tasks_of_service(service.id);
@@ -132,7 +137,8 @@ fn slots<'a>(state: &'a State, service: &Service) -> BTreeMap<SlotKey, Vec<&'a A
     slots
 }
 
-/// Whether a task is where it may stay.
+/// Returns whether the task's node is ready and active, is not being removed, and meets the task's
+/// constraints.
 fn is_well(state: &State, task: &Task) -> bool {
     let Some(node) = task.plan.node.and_then(|node| state.node(node)) else {
         return false;
@@ -147,14 +153,15 @@ fn is_well(state: &State, task: &Task) -> bool {
         && template.placement.constraints.iter().all(holds)
 }
 
-/// Whether a task that does not run is as it should be but for its content, and could be replaced at once.
+/// Returns whether `task` is outdated and not running, but has no other problem and could be replaced
+/// immediately.
 fn is_outdated(state: &State, service: &Service, task: &Task) -> bool {
     let outdated = !is_up_to_date(state, task);
     let open = !task.status.state.is_terminal() && !runs(task);
-    // What an earlier update told to stop holds the slot up until it is gone.
+    // A task that an earlier update stopped blocks the slot until it is terminal.
     let mut others = state.tasks_of_slot(service.id, task.plan.slot);
     let alone = !others.any(|other| other.id != task.id && !other.status.state.is_terminal());
-    // What ran comes back as it was where the new content has no place.
+    // A slot that was running falls back to its old revision if the new one cannot be placed.
     let ran = |id| {
         state
             .task(id)
@@ -173,7 +180,7 @@ fn is_outdated(state: &State, service: &Service, task: &Task) -> bool {
     waits && is_well(state, task) && !failed_in_it(state, service, task.plan.slot)
 }
 
-/// Whether the slot failed in the rollout: then it goes on by the restart policy.
+/// Returns whether the slot is exhausted or failed during the rollout. The restart policy then controls it.
 fn failed_in_it(state: &State, service: &Service, slot: SlotKey) -> bool {
     let slot = state.slot(service.id, slot);
     slot.is_some_and(|slot| slot.spent.is_some() || slot.update_failed_at.is_some())
@@ -192,11 +199,11 @@ mod tests {
         fixture: Fixture,
         node: NodeId,
         web: (ServiceId, RevisionId),
-        /// In slots 1 and 2.
+        /// The tasks in slots 1 and 2.
         tasks: [TaskId; 2],
     }
 
-    /// Two slots, of which the first runs.
+    /// Creates a service with two slots, of which only the first is running.
     fn bed() -> Bed {
         let mut fixture = Fixture::new();
         let node = fixture.node();

@@ -1,5 +1,6 @@
-//! Property 17: No churn: a task that replaces one that ended by its own fault is held back for the restart delay, longer in
-//! a crash loop, is not let go earlier, and is not made at all once the attempts are used up.
+//! Invariant 17: restarts follow the restart policy. The replacement of a task that ended by its own fault
+//! waits for the full restart delay, which grows in a crash loop. No replacement is created once the attempts
+//! are exhausted.
 
 use shoal_proto::reason::Reason;
 use shoal_proto::service::RestartPolicy;
@@ -7,7 +8,7 @@ use shoal_proto::task::{DesiredState, Fault, Task};
 
 use super::{Transition, changed_tasks};
 
-/// Where the waits of a crash loop stop growing.
+/// Upper limit of the crash loop backoff.
 const LOOP_MAX_MS: u64 = 300_000;
 
 pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
@@ -68,7 +69,8 @@ fn check_new(transition: &Transition<'_>, task: &Task, found: &mut Vec<String>) 
     }
 }
 
-/// Attempts of the slot that count: all, or those in the window before the last.
+/// Returns the attempts that count against the limit: all of them, or those within the policy's window before
+/// the last attempt.
 fn attempts(transition: &Transition<'_>, task: &Task, policy: &RestartPolicy) -> u64 {
     let Some(slot) = transition.after.slot(task.plan.service, task.plan.slot) else {
         return 0;
@@ -100,7 +102,7 @@ mod tests {
         }
     }
 
-    /// What slot 1 remembers after ends at these times.
+    /// Builds slot 1 with attempts at the given times.
     fn attempts((service, revision): (ServiceId, RevisionId), attempts: Vec<Timestamp>) -> Slot {
         Slot {
             service,

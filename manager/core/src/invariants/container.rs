@@ -1,5 +1,8 @@
-//! Property 13: A node runs one container per task, across an agent's crash, the lost answer of a creation and an Engine's
-//! restart; and none beside that of the task whose place it inherits. Judged by what a node's Engine says.
+//! Invariant 13: a node runs at most one container per task, even after an agent crash, a lost response to a
+//! create request or an Engine restart. A task never runs alongside the predecessor from which it inherits
+//! its reservation.
+//!
+//! This is checked against the containers that the node's Engine lists.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +11,7 @@ use shoal_proto::id::{NodeId, TaskId};
 use super::Violation;
 use crate::state::State;
 
-/// What is wrong with the containers that run on a node, given by their tasks.
+/// Checks the containers running on `node`. `running` maps each task to its containers.
 #[must_use]
 pub fn check_containers(
     state: &State,
@@ -53,7 +56,7 @@ mod tests {
         let task = fixture.task(web, 1, Some(node), TaskState::Running);
         let mut running = BTreeMap::from([(task, vec!["c1".to_owned()])]);
         assert!(check_containers(&fixture.state, node, &running).is_empty());
-        // As after the lost answer to a creation that was asked for again under another name.
+        // As if a create request had been retried under another name after its response was lost.
         running.entry(task).or_default().push("c2".to_owned());
         let violations = check_containers(&fixture.state, node, &running);
         assert_eq!(violations[0].number, 13);

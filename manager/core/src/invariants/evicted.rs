@@ -1,5 +1,5 @@
-//! Property 28: What is said of a node when a task leaves it is true: it is down, drained, or gone. Tasks elsewhere are
-//! not touched for it.
+//! Invariant 28: if a task is stopped because a node is down, drained or removed, that reason is true and the
+//! task is on that node.
 
 use shoal_proto::id::NodeId;
 use shoal_proto::node::{Availability, NodeState};
@@ -31,7 +31,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// Which node a reason speaks of, and whether it holds before or after the entry.
+/// Returns the node that `reason` refers to, and whether the reason is true before or after the entry.
 fn claim(transition: &Transition<'_>, reason: &Reason) -> Option<(NodeId, bool)> {
     let sides = [transition.before, transition.after];
     let holds = |node: NodeId, of: fn(&State, NodeId) -> bool| sides.iter().any(|state| of(state, node));

@@ -1,5 +1,8 @@
-//! Property 23: Whoever waits for a place has nowhere to go, as the plainest reader of the rules would tell. Where that
-//! is not certain nothing is said: of tasks that ask for volumes or drivers, and of zones that must be even.
+//! Invariant 23: a task is pending for lack of a node only if no node can take it, according to a naive
+//! feasibility check.
+//!
+//! The check skips the cases that it cannot decide: tasks that use volumes or a log driver, and services with
+//! `max_skew`.
 
 use std::sync::Arc;
 
@@ -31,7 +34,7 @@ pub(super) fn nowhere_to_go(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// Whether a task could be placed on a node for certain.
+/// Returns whether `task` can certainly be placed on `node`.
 pub(super) fn could_take(state: &State, task: &Task, node: &Node) -> bool {
     let may_be_there = match task.plan.slot {
         SlotKey::Node(its) => its == node.id,
@@ -43,7 +46,7 @@ pub(super) fn could_take(state: &State, task: &Task, node: &Node) -> bool {
     })
 }
 
-/// Whether a node takes such tasks for certain, whatever runs there.
+/// Returns whether `node` is certainly eligible for `template`, ignoring the tasks that are already on it.
 pub(super) fn is_open(template: &TaskTemplate, node: &Node) -> bool {
     let mut mounts = template.container.mounts.iter();
     let asks_for_drivers = template.log_driver.is_some() || mounts.any(|mount| mount.volume().is_some());

@@ -1,5 +1,8 @@
-//! Property 11: What a task is made of never changes, and its node and addresses are given once; revisions never change,
-//! nor do what a network is, a service's name and kind, and a node's number.
+//! Invariant 11: immutable fields never change.
+//!
+//! These are a task's service, slot, revision and predecessor; its node, addresses and generic resources once
+//! it is assigned; all of a revision; a network's stack, subnet and spec; a service's name and kind of mode;
+//! and a node's overlay number.
 
 use std::mem::discriminant;
 

@@ -1,5 +1,5 @@
-//! Property 12: A task is forgotten only after it ended, or before any agent had it: forgetting one is the word to remove
-//! its container, and no running container is removed without having been told to stop.
+//! Invariant 12: a task is deleted only if it is terminal or was never assigned. Deletion makes the agent
+//! remove the container, and a running container must be stopped first.
 
 use shoal_proto::task::Task;
 
@@ -21,7 +21,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// Nobody is left to speak for the tasks of a node that was removed.
+/// The tasks of a removed node may also be deleted, because no agent will report on them again.
 fn may_be_forgotten(transition: &Transition<'_>, task: &Task) -> bool {
     let node_there = |node| transition.before.node(node).is_some();
     task.status.state.is_terminal() || !task.plan.node.is_some_and(node_there)

@@ -1,5 +1,5 @@
-//! Property 10: A task's state and desired state only move forward; nothing leaves a terminal state. A node's epoch never
-//! goes back, and no report of an older epoch changes a task.
+//! Invariant 10: a task's state and desired state only move forward, and a terminal state is final. A node's
+//! epoch never decreases, and a report from an older epoch never changes a task.
 
 use shoal_proto::task::{Task, TaskState};
 
@@ -48,7 +48,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// The status alone changed: that is a report.
+/// Checks that an agent's report, which is a change of only the status, is not from an old epoch.
 fn check_epoch(transition: &Transition<'_>, before: &Task, after: &Task, found: &mut Vec<String>) {
     let reported = before.meta.version == after.meta.version && before.status.version != after.status.version;
     let node = after.plan.node.and_then(|node| transition.before.node(node));
@@ -82,7 +82,7 @@ mod tests {
         assert_eq!(fixture.violated(), ["forward"]);
     }
 
-    /// As an entry that merged a status without looking would be.
+    /// Returns the violations of an entry that merges a status without validating it.
     fn merged(edit: impl FnOnce(&mut Task)) -> Vec<Violation> {
         let mut fixture = Fixture::new();
         let node = fixture.node();

@@ -1,5 +1,8 @@
-//! Property 5: Of two changes that expect the same version one is refused: a group that was applied found every object as it
-//! said. Judged by the state before the entry, for the versions of events cannot tell a guard that was not checked.
+//! Invariant 5: a group is applied only if its version guards hold, so of two changes that expect the same
+//! version, one is rejected.
+//!
+//! Guards are checked against the state before the entry, because the versions in the events cannot reveal a
+//! skipped guard.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +10,7 @@ use super::Violation;
 use super::version::status_version;
 use crate::state::{Applied, Guard, Object, ObjectKey, Proposal, State};
 
-/// Guards of applied groups that did not hold.
+/// Returns a violation for each guard that failed although its group was applied.
 #[must_use]
 pub fn check_guards(before: &State, proposal: &Proposal, applied: &Applied) -> Vec<Violation> {
     if applied.repeated {
@@ -68,7 +71,7 @@ mod tests {
         let before = fixture.state.clone();
         let applied = fixture.apply(&proposal);
         assert!(check_guards(&before, &proposal, &applied).is_empty());
-        // The same group once more, as if nobody had looked at its guard.
+        // Check the same group against the newer state, as if its guard had been ignored.
         let violations = check_guards(&fixture.state, &proposal, &applied);
         assert_eq!(violations[0].property, "guard");
     }

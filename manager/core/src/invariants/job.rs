@@ -1,5 +1,7 @@
-//! Property 17: A job does not do again what it has done, and has no more tasks at once than it may. At rest it is done, or
-//! says why not. Judged by stored facts: a slot is done when a task of the wanted revision ended well in it.
+//! Invariant 17: a job never repeats a completed slot or exceeds its concurrency limit. In a settled cluster,
+//! it is complete or has a stored reason.
+//!
+//! A slot is complete when one of its tasks with the desired revision has completed successfully.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +40,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// Slots with a task that should run and has not ended well.
+/// Returns the slots with a task that should run and has not completed.
 fn active(state: &State, service: &Service) -> BTreeSet<SlotKey> {
     let tasks = state.tasks_of_service(service.id);
     let active =
@@ -46,14 +48,15 @@ fn active(state: &State, service: &Service) -> BTreeSet<SlotKey> {
     active.map(|task| task.plan.slot).collect()
 }
 
-/// Whether a task shows that its slot of a job is done.
+/// Returns whether `task` proves that its job slot is complete.
 pub(super) fn is_record(state: &State, task: &Task) -> bool {
     let service = state.service(task.plan.service);
     let job = service.filter(|service| service.settings.mode.is_job());
     job.is_some_and(|job| task.plan.revision == job.revision) && task.status.state == TaskState::Complete
 }
 
-/// A job at rest is complete with all of its slots, has failed and says why, or waits for something that it names.
+/// Checks that a job in a settled cluster has completed all its slots, has failed with a reason, or has a
+/// task that runs or waits with a reason.
 pub(super) fn converged(state: &State, service: &Service, found: &mut Vec<String>) {
     let Some(job) = service
         .job

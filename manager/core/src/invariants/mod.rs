@@ -1,8 +1,17 @@
-//! What must always be true of the state, whoever wrote it: one file per property, run after every step in tests
-//! and simulation. They judge by stored facts alone; but for reading constraints they share no code with what decides.
+//! Invariant checks that the tests and the simulation run against the cluster state. Each invariant has its
+//! own module, and a number that refers to the table in this crate's README.
 //!
-//! Numbers are those of the project's list of properties. What only an agent or a whole cluster can break (13 one
-//! container per task, 31 no restart for the loss of a leader) is judged here, too, and looked for by the simulation.
+//! | function | runs | checks |
+//! | --- | --- | --- |
+//! | `check`, `check_guards` | after every log entry | safety, regardless of the writer |
+//! | `check_choice` | after a leader step | the step's decisions, against the state that the leader read |
+//! | `check_settled` | once faults stop and the cluster is idle | convergence |
+//! | `check_containers` | in the simulation | one container per task on an agent (13) |
+//! | `check_untouched` | in the simulation | a leader change restarts no task (31) |
+//!
+//! The checks use only stored data. They reimplement the rules, so that a bug in the scheduler or the
+//! orchestrator cannot hide itself. The only shared code is constraint evaluation, the network view and a few
+//! predicates on templates and nodes.
 
 mod address;
 mod attempts;
@@ -45,25 +54,25 @@ pub use untouched::check_untouched;
 
 use crate::state::{Event, State};
 
-/// One applied entry: the state before it, the state after it, and what it changed.
+/// One applied log entry: the states before and after it, and its events.
 #[derive(Debug, Clone, Copy)]
 pub struct Transition<'a> {
-    /// Before.
+    /// The state before the entry.
     pub before: &'a State,
-    /// After.
+    /// The state after the entry.
     pub after: &'a State,
-    /// What changed, in order.
+    /// The entry's events, in order.
     pub events: &'a [Event],
 }
 
-/// A property that does not hold.
+/// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Number in the list of properties.
+    /// The invariant's number in the README, or 0 if it has none.
     pub number: u8,
-    /// Name of the property's file.
+    /// The short name of the failed check.
     pub property: &'static str,
-    /// What is wrong, with ids.
+    /// A description of the violation, with the ids involved.
     pub what: String,
 }
 
@@ -98,7 +107,7 @@ const RULES: [(u8, &str, Rule); 17] = [
 
 type SettledRule = fn(&State, &mut Vec<String>);
 
-/// Checked once the faults have stopped and the cluster has come to rest.
+/// Checked once the faults have stopped and the cluster has settled.
 const SETTLED: [(u8, &str, SettledRule); 5] = [
     (16, "settled", settled::converged),
     (18, "settled", settled::history_bounded),
@@ -107,7 +116,7 @@ const SETTLED: [(u8, &str, SettledRule); 5] = [
     (30, "settled", settled::drained_empty),
 ];
 
-/// Checked of a leader's step, on the state it looked at.
+/// Checked for each leader step, against the state that the leader read.
 const CHOICES: [(u8, &str, Rule); 9] = [
     (20, "volume", volume::check),
     (20, "skew", spread::skew),
@@ -120,7 +129,7 @@ const CHOICES: [(u8, &str, Rule); 9] = [
     (35, "traffic", traffic::check),
 ];
 
-/// All properties that an entry broke.
+/// Returns the invariants that one log entry violates.
 #[must_use]
 pub fn check(transition: &Transition<'_>) -> Vec<Violation> {
     let mut violations = run(&RULES, transition);
@@ -134,8 +143,8 @@ pub fn check(transition: &Transition<'_>) -> Vec<Violation> {
     violations
 }
 
-/// What a leader's step chose badly. `transition` leads from the state that the leader looked at to the one in which
-/// all of its groups are applied and nothing else.
+/// Returns the decision rules that a leader step violates. `transition` must lead from the state that the
+/// leader read to that state with all of the step's groups applied and no other change.
 #[must_use]
 pub fn check_choice(transition: &Transition<'_>) -> Vec<Violation> {
     run(&CHOICES, transition)
@@ -155,7 +164,7 @@ fn run(rules: &[(u8, &'static str, Rule)], transition: &Transition<'_>) -> Vec<V
     violations
 }
 
-/// All properties of a cluster at rest that do not hold.
+/// Returns the convergence invariants that a settled cluster violates.
 #[must_use]
 pub fn check_settled(state: &State) -> Vec<Violation> {
     let mut violations = Vec::new();
@@ -171,7 +180,7 @@ pub fn check_settled(state: &State) -> Vec<Violation> {
     violations
 }
 
-/// Tasks that an entry made or changed, as they were and as they are.
+/// Returns the old and new versions of the tasks that an entry created or changed.
 fn changed_tasks<'a>(
     transition: &Transition<'a>,
 ) -> impl Iterator<Item = (Option<&'a shoal_proto::task::Task>, &'a shoal_proto::task::Task)> {
@@ -186,7 +195,7 @@ fn changed_tasks<'a>(
         })
 }
 
-/// Slots that an entry made or changed, as they were and as they are.
+/// Returns the old and new versions of the slots that an entry created or changed.
 fn changed_slots<'a>(
     transition: &Transition<'a>,
 ) -> impl Iterator<
@@ -206,7 +215,7 @@ fn changed_slots<'a>(
         })
 }
 
-/// Services that an entry changed, as they were and as they are.
+/// Returns the old and new versions of the services that an entry changed.
 fn changed_services<'a>(transition: &Transition<'a>) -> impl Iterator<Item = (&'a Service, &'a Service)> {
     use crate::state::Object;
     transition
@@ -220,7 +229,7 @@ fn changed_services<'a>(transition: &Transition<'a>) -> impl Iterator<Item = (&'
         })
 }
 
-/// Tasks that an entry gave a node.
+/// Returns the tasks that an entry assigned to a node.
 fn newly_placed<'a>(transition: &Transition<'a>) -> impl Iterator<Item = &'a shoal_proto::task::Task> {
     changed_tasks(transition)
         .filter(|(before, after)| {
@@ -229,8 +238,8 @@ fn newly_placed<'a>(transition: &Transition<'a>) -> impl Iterator<Item = &'a sho
         .map(|(_, after)| after)
 }
 
-/// Whether the leader changed a service by that service's own rules. A stack that goes back as a whole does so by its own
-/// policy, with all that its failed deployment changed.
+/// Returns whether the leader changed `service` under the service's own policy. Excludes a stack rollback,
+/// which follows the stack's policy and reverts all changes of the failed deployment.
 fn is_by_leader(transition: &Transition<'_>, service: &Service) -> bool {
     let turns_back = |state: &State| {
         let newest = service

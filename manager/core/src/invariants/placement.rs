@@ -1,5 +1,5 @@
-//! 20 and 22. When a task gets its node, that node meets its constraints, platform and replica limit, and is
-//! ready, active and not about to be removed.
+//! Invariants 20 and 22: when a task is assigned, its node meets the task's constraints, platforms and
+//! per-node replica limit. The node is also ready, active and not being removed.
 
 use shoal_proto::id::NodeId;
 use shoal_proto::node::{Availability, Node, NodeState};
@@ -58,8 +58,9 @@ pub(super) fn runs(platform: &Platform, node: &Node) -> bool {
         && (platform.arch.is_empty() || plain_arch(&platform.arch) == plain_arch(&description.arch))
 }
 
-/// Tasks of the same service on the node that should run, without those whose place another one inherits. One of a
-/// newer revision that came in the same entry was placed later, and answers to its own limit.
+/// Counts the service's tasks that should run on `node`, excluding those that pass their reservation to a
+/// replacement. Also excludes tasks of a newer revision placed in the same entry: they were placed later,
+/// under their own limit.
 fn copies(transition: &Transition<'_>, task: &Task, node: NodeId) -> u64 {
     let state = transition.after;
     let came_later = |other: &Task| {
@@ -96,7 +97,7 @@ pub(super) fn check_available(transition: &Transition<'_>, found: &mut Vec<Strin
     }
 }
 
-/// Whether a node takes new tasks at all.
+/// Returns whether `node` accepts new tasks.
 pub(super) fn takes_tasks(node: &Node) -> bool {
     node.status.state == NodeState::Ready
         && node.plan.availability == Availability::Active

@@ -1,4 +1,5 @@
-//! Property 33: A secret, config or network that is in use is there, and a version of content never changes.
+//! Invariant 33: every secret, config and network that is in use exists, and a version of a secret or config
+//! never changes.
 
 use std::sync::Arc;
 
@@ -25,8 +26,8 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// Whether an event may take something away that is named, or bring into use what names something. What a task is made of
-/// never changes, and a network that is there is what it was.
+/// Returns whether `event` may remove a referenced object or put a revision into use. Updates of tasks and
+/// networks cannot, because a task's revision and a network's spec are immutable.
 fn may_unsettle(event: &Event) -> bool {
     match event.object() {
         Object::Task(_) => event.before().is_none(),
@@ -44,7 +45,8 @@ fn versions(object: &Object) -> Option<&[ContentVersion]> {
     }
 }
 
-/// All revisions in use, or those that the changed object concerns, name only what is there.
+/// Checks that the revisions in use reference only existing objects. If `changed` belongs to a service,
+/// checks only that service's revisions.
 fn check_uses(state: &State, changed: &Object, found: &mut Vec<String>) {
     let check = |revision: &Arc<Revision>| {
         if state.revision_in_use(revision.id).is_some() && !is_whole(state, &revision.template) {

@@ -1,5 +1,5 @@
-//! Property 27: Everything leads to a revision that was accepted: a service wants a revision of its own, a rollout leads to
-//! the wanted one, and the revision of every task is there.
+//! Invariant 27: revision references are valid. A service's desired revision is one of its own, a running
+//! rollout targets that revision, and every task's revision exists.
 
 use super::{Transition, changed_tasks};
 use crate::state::{Object, State};

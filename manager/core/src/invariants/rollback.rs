@@ -1,5 +1,6 @@
-//! Property 26: The leader turns an update back only where the rules say so, to its last good revision, or to the one
-//! it came from where there is none, and never turns a rollback.
+//! Invariant 26: the leader rolls back an update only if the update policy requires it, and never rolls back
+//! a rollback. The target is the last good revision or, if there is none, the revision that the update
+//! started from.
 
 use shoal_proto::network::ingress_network;
 use shoal_proto::service::{NetworkTarget, Service, TaskTemplate};
@@ -47,7 +48,7 @@ fn check_turn(
             "service {id} was turned back although its rules do not ask for it"
         ));
     }
-    // Whether it is on the cluster's own network follows from the ports that are published now.
+    // Ignore the ingress network, because that attachment depends on the currently published ports.
     let ingress = NetworkTarget::Cluster(ingress_network());
     let content = |revision| {
         let mut known = [transition.after, transition.before].into_iter();
@@ -55,7 +56,8 @@ fn check_turn(
         template.networks.retain(|used| used.network != ingress);
         Some(template)
     };
-    // What failed is no way back. Where it came from is one only where nothing else ever ran everywhere.
+    // The failed template is not a valid target. The update's starting revision is valid only if there is no
+    // other good revision.
     let back = [before.good_revision, Some(old.from)].into_iter().flatten();
     let back = back.map(content).find(|back| *back != content(before.revision));
     if back != Some(content(new.to)) {
@@ -72,7 +74,7 @@ mod tests {
 
     use crate::fixture::Fixture;
 
-    /// Another content for each number.
+    /// Returns a different template for each number.
     fn content(force_update: u64) -> TaskTemplate {
         TaskTemplate {
             force_update,

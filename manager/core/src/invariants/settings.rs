@@ -1,4 +1,5 @@
-//! The leader never changes what an operator asked for: settings have the operators as their only writers.
+//! Invariant: only operators change a service's settings. The leader does so only as part of a stack
+//! rollback.
 
 use super::{Transition, changed_services, is_by_leader};
 

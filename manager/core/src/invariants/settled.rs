@@ -1,5 +1,5 @@
-//! 16, 18, 23, 29, 30. What is true of a cluster at rest: everything asked for runs or says why not, one task per
-//! slot is left, drained nodes are empty, and the history is bounded.
+//! Invariants 16, 18, 23, 29 and 30, which hold in a settled cluster. Every desired task runs or has a stored
+//! reason, each slot has one task left, drained nodes are empty, and the task history is bounded.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use shoal_proto::update::RolloutState;
 use super::job::is_record;
 use crate::state::State;
 
-/// 16 and 23. As many slots run as were asked for; one that does not has a stored reason.
+/// Invariants 16 and 23: each desired slot runs or has a stored reason.
 pub(super) fn converged(state: &State, found: &mut Vec<String>) {
     for service in state.services() {
         if service.removed_at.is_some() {
@@ -28,7 +28,7 @@ pub(super) fn converged(state: &State, found: &mut Vec<String>) {
             .as_ref()
             .is_some_and(|rollout| rollout.state == RolloutState::Running);
         if rolls && waits_for_place(state, service) {
-            // It waits and says why: its slots are as they are until then.
+            // The rollout is blocked with a reason, so its slots need not have converged.
             continue;
         }
         if rolls {
@@ -49,7 +49,7 @@ pub(super) fn converged(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// Whether the rollout or one of the tasks it waits for says what it waits for.
+/// Returns whether the rollout, or a task that should run, has a stored reason for waiting.
 fn waits_for_place(state: &State, service: &Service) -> bool {
     let says = |task: &std::sync::Arc<Task>| task.plan.desired.wants_to_run() && task.plan.pending.is_some();
     service
@@ -69,7 +69,8 @@ fn asked(state: &State, service: &Service) -> usize {
     }
 }
 
-/// Whether a global service belongs on a node; a paused or lost one keeps what it has.
+/// Returns whether a global service should have a task on `node`. A paused or down node keeps its existing
+/// task.
 fn carries_global(state: &State, service: &Service, node: &Node) -> bool {
     let has = state
         .tasks_of_slot(service.id, SlotKey::Node(node.id))
@@ -89,7 +90,7 @@ fn suits(state: &State, service: &Service, node: &Node) -> bool {
     revision.template.placement.constraints.iter().all(holds)
 }
 
-/// Slots that run, that wait with a reason, or that the restart policy leaves empty.
+/// Counts the slots that run, that wait with a reason, or that the restart policy leaves empty.
 fn filled(state: &State, service: &Service) -> usize {
     let mut slots = BTreeMap::<SlotKey, bool>::new();
     for task in state
@@ -98,7 +99,7 @@ fn filled(state: &State, service: &Service) -> usize {
     {
         *slots.entry(task.plan.slot).or_default() |= is_fine(state, task);
     }
-    // A spent slot of a global service counts where the service belongs on the node at all.
+    // An exhausted slot of a global service counts only if the service should have a task on that node.
     let belongs = |key: SlotKey| match key {
         SlotKey::Number(_) => true,
         SlotKey::Node(id) => state
@@ -118,7 +119,7 @@ pub(super) fn is_fine(state: &State, task: &Task) -> bool {
     task.status.state == TaskState::Running || task.plan.pending.is_some() || lost
 }
 
-/// Invariant 18: No slot remembers more ended tasks than the cluster's limit.
+/// Invariant 18: no slot keeps more terminal tasks than the cluster's history limit.
 pub(super) fn history_bounded(state: &State, found: &mut Vec<String>) {
     let limit = state.cluster_spec().task_history_limit as usize;
     let mut ended = BTreeMap::<_, usize>::new();
@@ -139,9 +140,10 @@ pub(super) fn history_bounded(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// Invariant 29: On nodes that answer, nothing is left of what was superseded: one survivor per slot. A replacement that
-/// waits for a place is not one yet, nor is one that was prepared and has to wait: for its update, which is paused, or
-/// for the task before it, which says why it stays.
+/// Invariant 29: superseded tasks are gone from ready nodes, which leaves one task per slot.
+///
+/// An unassigned replacement does not count. Neither does a prepared replacement that waits for a paused
+/// update, or for a predecessor that has a stored reason to stay.
 pub(super) fn one_survivor(state: &State, found: &mut Vec<String>) {
     let mut survivors = BTreeMap::<_, Vec<_>>::new();
     let placed = |task: &&std::sync::Arc<Task>| {
@@ -169,8 +171,8 @@ fn has_to_wait(state: &State, task: &Task) -> bool {
         || older.is_some_and(|older| older.plan.pending.is_some())
 }
 
-/// Invariant 30: Nothing should run on a drained node, but for a task that its data binds or whose replacement finds no
-/// place, where that is said.
+/// Invariant 30: no task should run on a drained node, unless a stored reason explains it, such as a local
+/// volume or a replacement that cannot be placed.
 pub(super) fn drained_empty(state: &State, found: &mut Vec<String>) {
     let drained = |node: &&std::sync::Arc<Node>| {
         node.plan.availability == Availability::Drain && node.status.state == NodeState::Ready
@@ -190,7 +192,8 @@ pub(super) fn drained_empty(state: &State, found: &mut Vec<String>) {
     }
 }
 
-/// An outdated task goes with the rollout; where that waits for a place, it says so for all that come after.
+/// Returns whether `task` is outdated and its rollout is blocked on placement. The rollout's reason then
+/// covers all the tasks that it has yet to replace.
 fn waits_its_turn(state: &State, task: &Task) -> bool {
     let digest = |revision| state.revision(revision).map(|revision| revision.digest);
     let service = state.service(task.plan.service);

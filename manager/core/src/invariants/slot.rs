@@ -1,7 +1,9 @@
-//! Property 9: A slot has at most one task that should run, and at most one more that is to take its place. Two run at
-//! once only where the one replaces the other and the order says start first, or the old one has to leave its node and
-//! writes to no data that both share, or its node is lost. Judged when the new one is let go; one that inherits the old
-//! one's place on its node is let go with its stop, and the agent waits.
+//! Invariant 9: a slot has at most one task that should run, plus at most one replacement for it.
+//!
+//! Both may run at once only if the update order is start-first, if the old task must leave its node and the
+//! two share no writable data, or if the old task's node is down. This is checked when the replacement is
+//! promoted. A replacement that inherits the old task's reservation is promoted when the old task is stopped,
+//! and the agent enforces the order.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +18,12 @@ use super::{Transition, changed_tasks};
 use crate::orchestrator::surge::writes_data;
 use crate::state::State;
 
-/// A replacement goes ahead without its predecessor's end after so long; see the orchestrator's own limit.
+/// Time after which a replacement may start although its predecessor has not stopped. See the orchestrator's
+/// `STOP_WAIT_MS`.
 const STOP_PATIENCE_MS: u64 = 60_000;
 
 pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
-    // Only one that did not fill its slot before can be one too many.
+    // Only a task that starts to occupy its slot can exceed the limit.
     let comes =
         changed_tasks(transition).filter(|(before, after)| fills(after) && !before.is_some_and(fills));
     let slots: BTreeSet<(ServiceId, SlotKey)> = comes
@@ -61,7 +64,7 @@ fn check_slot(state: &State, service: ServiceId, slot: SlotKey, found: &mut Vec<
     }
 }
 
-/// Whether a task is to run in its slot, and may.
+/// Returns whether `task` should run and is not terminal.
 fn fills(task: &Task) -> bool {
     task.plan.desired.wants_to_run() && !task.status.state.is_terminal()
 }
@@ -70,13 +73,14 @@ fn replaces(younger: &Task, older: &Task) -> bool {
     younger.plan.replaces().is_some_and(|(task, _)| task == older.id)
 }
 
-/// The task that a stop-first update, anything in a job, or a move of tasks that write to the same data let another one
-/// go ahead of, while it may still run on a node that answers.
+/// Returns the predecessor of `younger` if it may still be running on a ready node although the two must not
+/// overlap. Overlap is forbidden in a stop-first update, in a job, and in a move of tasks that write to the
+/// same data.
 fn let_go_too_early<'a>(transition: &Transition<'a>, younger: &Task) -> Option<&'a Task> {
     let state = transition.after;
     let (id, why) = younger.plan.replaces()?;
     let older = state.task(id)?.as_ref();
-    // Whoever let it go relied on the service as it was before the entry.
+    // The promotion was decided on the service as it was before the entry.
     let service = transition.before.service(older.plan.service)?;
     let moves = matches!(why, Reason::NodeDrained(_) | Reason::NodeUnsuitable(..));
     let writes = state
@@ -91,7 +95,7 @@ fn let_go_too_early<'a>(transition: &Transition<'a>, younger: &Task) -> Option<&
     }
     let node = older.plan.node.and_then(|node| state.node(node));
     let answers = node.is_some_and(|node| node.status.state == NodeState::Ready);
-    // Between ready and running nobody but its agent knows whether it was started.
+    // Between ready and running, only the agent knows whether the container has started.
     let may_run = older.plan.node.is_some() && !older.status.state.is_terminal();
     let told = older.plan.stop_since;
     let patient = told.is_none_or(|told| state.newest_time().ms_since(told) < STOP_PATIENCE_MS);
@@ -99,7 +103,7 @@ fn let_go_too_early<'a>(transition: &Transition<'a>, younger: &Task) -> Option<&
     (answers && may_run && patient && for_the_update).then_some(older)
 }
 
-/// Which task goes first: a rollback has an order of its own, for as long as it is under way.
+/// Returns the update order in effect. A rollback uses its own order until it completes.
 pub(super) fn order(service: &Service) -> UpdateOrder {
     let rollout = service.rollout.as_ref();
     let goes_back = |rollout: &Rollout| {

@@ -1,5 +1,6 @@
-//! 20 and 21. Where tasks go by a leader's choice: zones differ by no more than `max_skew` allows, and no node or zone
-//! gets a task that has two more than another that would take it. A slot counts once, where its newest task is.
+//! Invariants 20 and 21: the leader spreads tasks evenly. Zones differ by at most `max_skew`, and a placement
+//! never leaves a node or zone two or more tasks ahead of another feasible one. Each slot counts once, on the
+//! node of its newest task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +30,7 @@ pub(super) fn skew(transition: &Transition<'_>, found: &mut Vec<String>) {
             let seats = seats.filter_map(|(slot, node)| Some((slot, value(node)?)));
             seats.collect::<BTreeSet<_>>()
         });
-        // What was there when the last task came may have gone elsewhere since.
+        // A task that counted when the last task was placed may have moved later in the step.
         let ever = &was | &now;
         let count = |seats: &BTreeSet<(SlotKey, &str)>, wanted: &str| {
             seats.iter().filter(|(_, value)| *value == wanted).count() as u64
@@ -89,8 +90,8 @@ pub(super) fn even(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// What got its node in the entry, by service. Where one has several contents at once they fit differently, and nothing
-/// is judged.
+/// Returns the tasks that the entry assigned, grouped by service. Skips a service with tasks of several
+/// revisions, because they may fit on different nodes.
 fn placed<'a>(transition: &Transition<'a>) -> Vec<(&'a TaskTemplate, Vec<&'a Task>)> {
     let mut services = BTreeMap::<ServiceId, Vec<&'a Task>>::new();
     for task in newly_placed(transition) {
@@ -105,7 +106,8 @@ fn placed<'a>(transition: &Transition<'a>) -> Vec<(&'a TaskTemplate, Vec<&'a Tas
     known.collect()
 }
 
-/// Whether a task went where there was most room for its like, and not where another was.
+/// Returns whether the scheduler placed `task` by spreading, rather than on a predetermined node such as its
+/// predecessor's.
 fn is_by_choice(task: &Task) -> bool {
     let stays = task.plan.replaces().is_some_and(|(_, why)| {
         matches!(
@@ -121,7 +123,7 @@ fn wanted(state: &State, service: ServiceId) -> impl Iterator<Item = &Arc<Task>>
     tasks.filter(|task| task.plan.desired.wants_to_run() && !task.status.state.is_terminal())
 }
 
-/// Where the newest task of each slot has its place.
+/// Returns the node of the newest assigned task in each slot.
 fn seats(state: &State, service: ServiceId) -> BTreeMap<SlotKey, NodeId> {
     let placed = || wanted(state, service).filter(|task| task.plan.node.is_some());
     let replaced: BTreeSet<TaskId> = placed().filter_map(|task| replaced_by(task)).collect();
@@ -131,7 +133,7 @@ fn seats(state: &State, service: ServiceId) -> BTreeMap<SlotKey, NodeId> {
         .collect()
 }
 
-/// Tasks on each node that have no successor, placed or not.
+/// Counts, per node, the tasks that have no replacement, assigned or not.
 fn standing(state: &State, service: ServiceId) -> BTreeMap<NodeId, u64> {
     let replaced: BTreeSet<TaskId> = wanted(state, service)
         .filter_map(|task| replaced_by(task))
@@ -149,7 +151,7 @@ fn replaced_by(task: &Task) -> Option<TaskId> {
     task.plan.replaces().map(|(old, _)| old)
 }
 
-/// Nodes where tasks of the service failed come last.
+/// Returns whether a task of `service` failed on `node`. The scheduler prefers other nodes.
 fn has_failed(state: &State, service: ServiceId, node: NodeId) -> bool {
     let failed = |task: &Arc<Task>| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
     let mut tasks = state.tasks_on_node(node);

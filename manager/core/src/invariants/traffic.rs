@@ -1,6 +1,8 @@
-//! Property 35: A task that gets connections is told to stop only after it was taken out of traffic: when no view of a
-//! node that answers would send to it any more, and what was under way had its time. The last of a service is excused.
-//! Judged on the state the leader looked at.
+//! Invariant 35: a task that receives connections is stopped only after it has drained. No ready node's view
+//! may still route to it, and its open connections must have had the drain period to finish. The last task of
+//! a service is exempt.
+//!
+//! This is checked against the state that the leader read.
 
 use shoal_proto::node::NodeState;
 use shoal_proto::reason::Reason;
@@ -10,7 +12,8 @@ use shoal_proto::view::View;
 use super::{Transition, changed_tasks};
 use crate::dispatcher::view::{is_sent_to, sends_to, view_for};
 
-/// Least time between the last new connection and the stop; said here again, so that a slip elsewhere is found.
+/// Default minimum time between the last new connection and the stop. Deliberately duplicates the real
+/// default, so that a mistake there is detected.
 const DRAIN_MS: u64 = 2_000;
 
 pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
@@ -23,7 +26,8 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
         if !told || removed || before.plan.addresses.is_empty() {
             continue;
         }
-        // Seldom so: most were taken out of traffic before. Views of all nodes are dear.
+        // Computing every node's view is expensive, and rarely needed because most tasks have already
+        // drained.
         if views.is_empty() && is_sent_to(saw, before) {
             views = ready().map(|node| view_for(saw, node.id)).collect();
         }
@@ -88,7 +92,7 @@ mod tests {
     use super::DRAIN_MS;
     use crate::fixture::Fixture;
 
-    /// Two tasks of a service that run on a network.
+    /// Creates a service with two running tasks on a network.
     fn two() -> (Fixture, [TaskId; 2]) {
         let mut fixture = Fixture::new();
         let (node, net) = (fixture.node(), fixture.network("net", "10.1.0.0/24"));

@@ -1,5 +1,5 @@
-//! Property 34: What must be unique is: names per kind, published ports, volumes per node, places in Raft and in the
-//! overlay.
+//! Invariant 34: names within a kind, published ports, volume names on a node, Raft ids and overlay numbers
+//! are unique.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -37,7 +37,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// Whether an object got the name that it has: one that keeps its name takes it from nobody.
+/// Returns whether `event` gives an object a new name. An unchanged name cannot cause a duplicate.
 fn is_named(event: &Event) -> bool {
     let before = event.before().and_then(Object::held_name);
     let after = event.after().and_then(Object::held_name);
@@ -74,7 +74,7 @@ mod tests {
     use crate::fixture::Fixture;
     use crate::state::Change;
 
-    /// A service changed by an entry that looked at no guard.
+    /// Edits a service and writes it without guards.
     fn edit_unguarded(fixture: &mut Fixture, id: ServiceId, edit: impl FnOnce(&mut Service)) {
         let mut service = Service::clone(fixture.state.service(id).unwrap());
         edit(&mut service);

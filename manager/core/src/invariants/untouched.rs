@@ -1,12 +1,14 @@
-//! Property 31: The change of a leader alone touches no task: none is made, told to stop, given another node, or ends; and
-//! none runs since another time. Judged over a stretch in which nothing but leaders, managers and agents was lost.
+//! Invariant 31: a leader change alone affects no task. No task is created, stopped, moved, terminated or
+//! restarted.
+//!
+//! This is checked over a period in which only leaders, managers and agents failed.
 
 use shoal_proto::task::Task;
 
 use super::Violation;
 use crate::state::State;
 
-/// What became of tasks between two moments between which nothing should have.
+/// Returns a violation for each task that differs between two states that should have the same tasks.
 #[must_use]
 pub fn check_untouched(before: &State, after: &State) -> Vec<Violation> {
     let mut found = Vec::new();
@@ -30,7 +32,8 @@ pub fn check_untouched(before: &State, after: &State) -> Vec<Violation> {
     found.into_iter().map(violation).collect()
 }
 
-/// What is not as it was. Epochs go on, for sessions do.
+/// Returns the name of the first field that differs. Ignores the epoch, which increases with every new
+/// session.
 fn touched(was: &Task, is: &Task) -> Option<&'static str> {
     let (old, new) = (&was.status, &is.status);
     if was.plan != is.plan {
@@ -55,7 +58,7 @@ mod tests {
     use super::check_untouched;
     use crate::fixture::Fixture;
 
-    /// A cluster in which one task runs.
+    /// Creates a cluster with one running task.
     fn one_running() -> (Fixture, NodeId, (ServiceId, RevisionId), TaskId) {
         let mut fixture = Fixture::new();
         let node = fixture.node();
@@ -69,7 +72,7 @@ mod tests {
     fn a_task_that_is_replaced_for_a_change_of_the_leader_is_found() {
         let (mut fixture, node, web, task) = one_running();
         let earlier = fixture.state.clone();
-        // The full report of a session with the new leader.
+        // The agent's full report to the new leader.
         fixture.report(task, node, TaskState::Running, 2);
         assert!(check_untouched(&earlier, &fixture.state).is_empty());
         fixture.edit_task(task, |task| task.plan.desired = DesiredState::Shutdown);

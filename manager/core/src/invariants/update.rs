@@ -1,7 +1,9 @@
-//! Property 25: An update replaces no more slots at once than its parallelism allows; slots that failed in it do not
-//! count, nor do those that had nothing running or wait for a place with nothing left. Judged when a replacement is made,
-//! by the rules of that moment and on what the leader saw: a node that comes back later does not make it wrong. And
-//! with start-first the old task is told to stop only when the new one runs.
+//! Invariant 25: an update replaces at most `parallelism` slots at once, and a start-first update stops the
+//! old task only once the new one runs.
+//!
+//! Slots do not count if they failed in this update, had no running task, or hold only an unassigned
+//! replacement. The limit is checked when a replacement is created, with the policy and the state that the
+//! leader read. A node that recovers later does not cause a violation.
 
 use std::collections::BTreeSet;
 
@@ -77,7 +79,8 @@ fn parallelism(service: &Service, rollout: &Rollout) -> u64 {
     }
 }
 
-/// Slots with a replacement of this rollout that has not run yet, on a node that answers.
+/// Returns the slots with a replacement from this rollout that has not run yet, excluding those on nodes that
+/// are not ready.
 fn in_progress(state: &State, service: &Service, rollout: &Rollout) -> BTreeSet<SlotKey> {
     let digest = |revision| state.revision(revision).map(|revision| revision.digest);
     let under_way = |task: &&std::sync::Arc<Task>| {
@@ -104,8 +107,8 @@ fn in_progress(state: &State, service: &Service, rollout: &Rollout) -> BTreeSet<
         .collect()
 }
 
-/// Slots beyond the replicas asked for. They were to go with the entry and met a conflict: the next step lets them go, and no
-/// update is in progress there.
+/// Returns the number of slots above the replica count. Their removal hit a conflict in this entry and is
+/// retried in the next step, so they do not count as updating.
 fn one_too_many(state: &State, service: &Service) -> u64 {
     let Mode::Replicated { replicas } = service.settings.mode else {
         return 0;
@@ -116,7 +119,8 @@ fn one_too_many(state: &State, service: &Service) -> u64 {
     (slots.len() as u64).saturating_sub(replicas)
 }
 
-/// Whether a task has been there for longer than its rollout gives it: then it has failed, and the next have their turn.
+/// Returns whether `task` has exceeded the rollout's progress deadline. It then counts as failed, and the
+/// next slots may proceed.
 fn is_late(state: &State, service: &Service, rollout: &Rollout, task: &Task) -> bool {
     let deadline_ms = match rollout.direction {
         Direction::Update => service.settings.update.progress_deadline_ms,
@@ -125,8 +129,8 @@ fn is_late(state: &State, service: &Service, rollout: &Rollout, task: &Task) -> 
     deadline_ms > 0 && task.meta.created_at + deadline_ms <= state.newest_time()
 }
 
-/// Whether the slot had something that ran: only that can be lost by replacing it. Where the restart policy had asked for
-/// no other task nothing did.
+/// Returns whether the predecessor of `task` had been running, because only then can the replacement reduce
+/// availability. A predecessor that the restart policy did not restart does not count.
 fn had_run(state: &State, task: &Task) -> bool {
     let old = task.plan.replaces().and_then(|(old, _)| state.task(old));
     old.is_some_and(|old| {
@@ -138,7 +142,8 @@ fn had_run(state: &State, task: &Task) -> bool {
     })
 }
 
-/// Without a node, and nothing else of its slot is open: it is in nobody's way.
+/// Returns whether `task` is unassigned and the only non-terminal task of its slot. Such a task does not
+/// block the rollout.
 fn waits_alone(state: &State, task: &Task) -> bool {
     let open = |other: &&std::sync::Arc<Task>| other.id != task.id && !other.status.state.is_terminal();
     let mut others = state.tasks_of_slot(task.plan.service, task.plan.slot);
@@ -174,8 +179,8 @@ mod tests {
         assert_eq!(fixture.chosen_badly(), ["update"]);
     }
 
-    /// What is said of an update, one slot at a time, that makes new tasks in both slots of a service. With a reason the
-    /// task of the first had ended before, and stopped for that.
+    /// Replaces both slots of a service at once although the parallelism is 1, and returns the violations. If
+    /// `ended` is set, the first slot's task has already ended and was stopped with that reason.
     fn said_of_two_at_once(ended: Option<Reason>) -> Vec<&'static str> {
         let mut fixture = Fixture::new();
         let node = fixture.node();

@@ -1,5 +1,5 @@
-//! Property 5: Every accepted change raises an object's version by exactly one: of two changes that expected the same
-//! version, one was refused.
+//! Invariant 5: every accepted change increments the object's version by exactly one, so of two changes that
+//! expect the same version, one is rejected.
 
 use super::Transition;
 use crate::state::{Event, Object};
@@ -20,7 +20,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// The version of the second half of an object that has one.
+/// Returns the status version of a task or node, and 0 for other objects.
 pub(super) fn status_version(object: &Object) -> u64 {
     match object {
         Object::Task(task) => task.status.version,

@@ -1,5 +1,7 @@
-//! Property 20, of data: no task begins with an empty volume where a node holds the one it names. Only what is another
-//! slot's own is not for it. Judged on the records that the leader looked at, and on what begins beside it.
+//! Invariant 20, for volumes: a task never starts with an empty volume while another node holds a volume of
+//! that name, unless that copy belongs to another slot.
+//!
+//! This is checked against the volume records that the leader read and those created in the same step.
 
 use shoal_proto::container::MountKind;
 use shoal_proto::id::NodeId;
@@ -27,7 +29,7 @@ pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// The name of a volume whose data is on its node for certain.
+/// Returns the volume's name if its data is certainly local to the node.
 fn local_volume(mount: &MountKind) -> Option<&str> {
     match mount {
         MountKind::Volume {
@@ -40,11 +42,12 @@ fn local_volume(mount: &MountKind) -> Option<&str> {
     }
 }
 
-/// A node with the data that the task should have had.
+/// Returns another node that holds the data that `task` should have used.
 fn held_elsewhere(transition: &Transition<'_>, task: &Task, (name, node): (&str, NodeId)) -> Option<NodeId> {
     let service = task.plan.service;
     let volumes: Vec<_> = transition.before.volumes_named(name).collect();
-    // What begins there in the same step for another service is one to share, as it would be a step later.
+    // A volume that the same step creates on this node for another service can be shared, as it could be one
+    // step later.
     let begins = transition.after.volumes_named(name);
     let mut shared = begins.filter(|volume| volume.service != service);
     if volumes.iter().any(|volume| volume.node == node) || shared.any(|volume| volume.node == node) {

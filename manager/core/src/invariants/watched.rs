@@ -1,6 +1,8 @@
-//! Property 26: An update is judged by the time its tasks ran, from `running` on and not from any state before: it is
-//! complete, and its content called good, only once each was watched for the monitor time; and a task's failure counts
-//! against it exactly where the task had not run yet or was still watched.
+//! Invariant 26: an update's monitor period starts when a task reaches `running`, and not earlier.
+//!
+//! The update completes, and its revision is marked good, only after every task has run for the monitor
+//! period. A failure counts against the update if and only if the task had not run yet or was still being
+//! monitored.
 
 use shoal_proto::digest::Digest;
 use shoal_proto::id::RevisionId;
@@ -16,7 +18,7 @@ use super::{Transition, changed_services, changed_slots, changed_tasks};
 use crate::orchestrator::content::differs_in_placement_alone;
 use crate::state::State;
 
-/// A node that was lost so short a time ago may have been so when the leader looked.
+/// A node that became ready this recently may still have been down in the state that the leader read.
 const LATELY_MS: u64 = 10_000;
 
 pub(super) fn check(transition: &Transition<'_>, found: &mut Vec<String>) {
@@ -65,7 +67,7 @@ fn check_completed(state: &State, service: &Service, rollout: &Rollout, found: &
     }
 }
 
-/// What is on its way out is watched no more than what was told to stop.
+/// Returns whether `task` is monitored. Draining and stopping tasks are not.
 fn stays(task: &Task) -> bool {
     task.plan.desired.wants_to_run() && task.plan.leaving.is_none()
 }
@@ -91,7 +93,8 @@ fn check_good(state: &State, service: &Service, found: &mut Vec<String>) {
     }
 }
 
-/// Counted: a task of the slot failed in this entry before it ran or while it was watched.
+/// Checks that a slot is marked as failed only if this entry handles a task of it that failed before it ran
+/// or during the monitor period.
 fn check_counted(transition: &Transition<'_>, slot: &Slot, found: &mut Vec<String>) {
     let early = changed_tasks(transition).any(|(before, task)| {
         let here = (task.plan.service, task.plan.slot) == (slot.service, slot.key);
@@ -105,7 +108,7 @@ fn check_counted(transition: &Transition<'_>, slot: &Slot, found: &mut Vec<Strin
     }
 }
 
-/// And the other way round: whoever failed so is counted. One that was being replaced already is nobody's loss.
+/// Checks the converse: every such failure is counted, unless the task was already being replaced.
 fn check_not_missed(transition: &Transition<'_>, task: &Task, found: &mut Vec<String>) {
     let judged = matches!(
         task.plan.stop_reason.as_deref(),
@@ -137,7 +140,7 @@ fn failed_early(transition: &Transition<'_>, task: &Task) -> bool {
         None => true,
         Some(since) => monitor_ms > 0 && task.status.since <= since + monitor_ms,
     };
-    // What is to run once, and did, has not failed.
+    // A successful exit is not a failure unless the restart condition is `any`.
     let over = task.status.state == TaskState::Complete
         && service.settings.restart.condition != RestartCondition::Any;
     early && task.status.state.is_terminal() && task.status.fault == Fault::Own && !over
@@ -148,20 +151,20 @@ fn rolling<'a>(transition: &Transition<'a>, task: &Task) -> Option<&'a Rollout> 
     rollout.filter(|rollout| rollout.state == RolloutState::Running)
 }
 
-/// Whether the rollout made the task, with the content it leads to.
+/// Returns whether `rollout` created `task` with its target template.
 fn is_made_by(state: &State, rollout: &Rollout, task: &Task) -> bool {
     let replaces = matches!(task.plan.replaces(), Some((_, Reason::Updated)));
     let made = replaces && task.meta.created_at >= rollout.started_at;
     made && digest(state, task.plan.revision) == digest(state, rollout.to)
 }
 
-/// Whether a task of the content it leads to was there when an operator let the rollout go on.
+/// Returns whether `task` has the target template and already existed when an operator resumed the rollout.
 fn was_under_way(state: &State, rollout: &Rollout, task: &Task) -> bool {
     let there = rollout.resumed_at.is_some_and(|at| task.meta.created_at <= at);
     there && digest(state, task.plan.revision) == digest(state, rollout.to)
 }
 
-/// Whether tasks of a revision may stand for those of another.
+/// Returns whether tasks of the revision `has` are equivalent to tasks of `wanted`.
 fn is_as_good(state: &State, has: RevisionId, wanted: RevisionId) -> bool {
     let (has, wanted) = (state.revision(has), state.revision(wanted));
     has.zip(wanted).is_some_and(|(has, wanted)| {

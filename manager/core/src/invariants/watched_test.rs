@@ -1,4 +1,5 @@
-//! Updates that are judged too early, and failures that are counted where they should not be or not at all.
+//! Tests that the monitor period checks detect updates that complete too early and failures that are
+//! miscounted.
 
 use shoal_proto::id::{NodeId, RevisionId, ServiceId, TaskId};
 use shoal_proto::reason::Reason;
@@ -8,7 +9,7 @@ use shoal_proto::update::RolloutState;
 
 use crate::fixture::Fixture;
 
-/// A service under a rollout, and the task that the rollout made.
+/// A service with a running rollout, and the task that the rollout created.
 struct Bed {
     fixture: Fixture,
     node: NodeId,
@@ -60,7 +61,8 @@ impl Bed {
         self.fixture.violated()
     }
 
-    /// The task fails so long after it began to run, and is answered, counted or not.
+    /// Fails the task after it has run for `ran_ms` and stops it. Counts the failure against the update if
+    /// `counts` is `Some`.
     fn fails(&mut self, ran_ms: u64, counts: Option<()>) -> Vec<&'static str> {
         self.fixture.report(self.task, self.node, TaskState::Running, 1);
         self.fixture.now = self.fixture.now + ran_ms;

@@ -1,5 +1,10 @@
-//! What happens to one slot in one step: fill it, replace what ended or must leave, hand over to the next task.
-//! One matter per slot and step; the next step follows at once and sees the outcome.
+//! Reconciles one slot: fills it if it is empty, replaces a task that ended or must leave its node, and hands
+//! over to the replacement.
+//!
+//! A slot has a current task (`main`) and at most one replacement (`next`). A replacement is usually created
+//! with the desired state `Ready`, so that the agent prepares it, and is promoted when it may start.
+//!
+//! Each step takes one action per slot. The next step follows immediately and sees the result.
 
 mod end;
 mod pair;
@@ -23,25 +28,26 @@ use super::update::{self, Plan};
 use crate::scheduler::volumes::{moving, node_bound};
 use crate::state::State;
 
-/// What is said of a task on a node that is to be left, while the update has not come to it.
+/// Pending reason of a task that must leave its node but waits for its turn in the update.
 const WAITS_FOR_UPDATE: &str = "moves when the update of its service comes to it";
 
-/// The same, where the restart policy allows no other task in its slot.
+/// Pending reason of a task that must leave its node when the restart policy allows no replacement.
 const HAS_NO_HEIR: &str =
     "no attempt is left for a task in its place; the next update of its service moves it";
 
-/// When a new task may run.
+/// When a new task may start.
 #[derive(Debug, Clone, Copy)]
 enum Start {
-    /// As soon as it can: when what it replaces has stopped.
+    /// As soon as its predecessor has stopped.
     Now,
-    /// When something else is out of its way.
+    /// When a later step promotes it. Until then it is only prepared.
     Prepared,
-    /// The same, and not before a delay is over.
+    /// Like `Prepared`, but not before the restart delay ends. Holds the delay's start and its length in
+    /// milliseconds.
     Held(Timestamp, u64),
 }
 
-/// Decides for the slots of one service.
+/// Reconciles the slots of one service.
 pub struct Actor<'r, 'd, 'a> {
     draft: &'r mut Draft<'d>,
     scope: &'r Scope<'a>,
@@ -49,12 +55,13 @@ pub struct Actor<'r, 'd, 'a> {
 }
 
 impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
-    /// For one service in one step.
+    /// Creates a reconciler for one service in one step.
     pub fn new(draft: &'r mut Draft<'d>, scope: &'r Scope<'a>, plan: &'r Plan) -> Self {
         Self { draft, scope, plan }
     }
 
-    /// Decides for one slot, unless the step has decided enough already: then the next step does.
+    /// Reconciles one slot, and cancels the connection drain of its tasks that no longer have to stop.
+    /// Returns `false` if the step is already full, which leaves the slot to the next step.
     pub fn act_within_limit(&mut self, facts: &Facts<'a>) -> bool {
         let room = !self.draft.is_full();
         if room {
@@ -69,7 +76,7 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         room
     }
 
-    /// Decides for one slot that is wanted.
+    /// Reconciles one desired slot.
     pub fn act(&mut self, facts: &Facts<'a>) {
         for extra in &facts.extra {
             let kept = facts.main.map_or(extra.id, |main| main.id);
@@ -89,8 +96,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         }
     }
 
-    /// Whether a replacement still waits with an old placement that no rollout will change, because the task that it replaces
-    /// meets the new one.
+    /// Returns whether `next` is an unassigned replacement with outdated placement rules. No rollout will
+    /// replace it, because `main` already satisfies the new rules.
     fn is_stranded(&self, main: &Task, next: &Task) -> bool {
         let scope = self.scope;
         next.plan.node.is_none()
@@ -100,8 +107,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
             && !scope.is_current(next)
     }
 
-    /// Stops the slot's tasks that mount a volume which is being moved, and returns whether there are any. Their replacement
-    /// stays pending until the move ends.
+    /// Stops the slot's tasks that mount a volume that is being moved, and returns whether there were any.
+    /// Their replacement stays pending until the move ends.
     fn stop_for_volume_move(&mut self, facts: &Facts<'a>) -> bool {
         let state = self.scope.state;
         let mut found = false;
@@ -124,12 +131,13 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         found
     }
 
-    /// A slot nobody fills gets a task, unless its attempts are used up.
+    /// Creates a task for an empty slot, unless the slot's restart attempts are exhausted.
     pub fn fill(&mut self, facts: &Facts<'a>) {
         let policy = &self.scope.service.settings.restart;
         let slot = self.slot(facts.key);
         let spent = slot.is_some_and(|slot| restart::is_spent(policy, slot));
-        // One that failed in the rollout gets no other turn, and the rollout waits for it.
+        // Include `retry`: a slot that failed in the rollout never appears in `begin` again, and the rollout
+        // waits for it.
         let begins = self.plan.begin.contains(&facts.key) || self.plan.retry.contains(&facts.key);
         if spent && !begins {
             return;
@@ -142,7 +150,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
                 revision,
             );
         }
-        // Work of a job is never done twice at once, and data not written to by two, also where the node is to be left.
+        // Two tasks must never run the same job slot or write to the same data, even if the old task is
+        // leaving its node.
         let (service, template) = (self.scope.service, &self.scope.wanted.template);
         let alone = service.settings.mode.is_job() || !surge::may_overlap(service, template);
         let in_the_way = |task: &&Arc<Task>| match self.scope.standing(task) {
@@ -176,7 +185,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
                 self.replace_now(main, reason);
             }
             Standing::Lost(reason) if self.scope.bound_by(main).is_none() => self.evict(facts, main, reason),
-            // The rollout takes it first, and somewhere else; what no longer fits may well fit with the new content.
+            // The update takes priority and moves the task as well. The new template may fit where the old
+            // one no longer does.
             Standing::Leaving(_) if self.plan.begin.contains(&facts.key) => self.begin_update(main),
             Standing::Leaving(_) if self.plan.waits.contains(&facts.key) => {
                 let why = Reason::Other(WAITS_FOR_UPDATE.to_owned());
@@ -200,8 +210,10 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         }
     }
 
-    /// Replaces a task of a lost node, as far as the cluster's limit goes. One that ran keeps its slot until the other runs:
-    /// its node may come back first, and with it the task. Work of a job is never wanted twice.
+    /// Replaces a task on a down node, subject to the cluster's eviction rate limit.
+    ///
+    /// A running task keeps its slot until the replacement runs, because its node may recover first. A job
+    /// task is stopped immediately, because a job slot must never have two tasks that should run.
     fn evict(&mut self, facts: &Facts<'a>, main: &'a Arc<Task>, reason: Reason) {
         let Some(revision) = self.heir_of(facts, main) else {
             return;
@@ -219,8 +231,9 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         }
     }
 
-    /// What is to take the place of a task on a lost node: the like of it or, once no attempt of that is left, the new
-    /// content of an update. None when nothing is to be tried any more.
+    /// Returns the revision for the replacement of a task on a down node. This is normally the task's own
+    /// revision, or the update's revision once the own one has exhausted its attempts. Returns `None` if no
+    /// attempt is left.
     fn heir_of(&self, facts: &Facts<'a>, main: &Task) -> Option<RevisionId> {
         let (like, wanted) = (self.revision_for(main), self.scope.wanted.id);
         let is_spent = |revision| self.is_spent_for(facts.key, revision);
@@ -234,7 +247,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         (!is_spent(heir)).then_some(heir)
     }
 
-    /// Whether one more task may be given up for a lost node now; if not, the next look is when it may.
+    /// Takes one eviction from the rate limit. If none is available, schedules a wake-up for the next one and
+    /// returns `false`.
     fn may_evict(&mut self) -> bool {
         let (state, now) = (self.draft.state, self.draft.now);
         let evictions = self
@@ -248,7 +262,7 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         taken.is_ok()
     }
 
-    /// Whether no further task of this revision is to fill the slot.
+    /// Returns whether the slot has exhausted its restart attempts for `revision`.
     fn is_spent_for(&self, key: SlotKey, revision: RevisionId) -> bool {
         let policy = &self.scope.service.settings.restart;
         let own = self.slot(key).filter(|slot| slot.revision == revision);
@@ -267,7 +281,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         }
     }
 
-    /// The old task is touched only when the new one is prepared; one that does not work yet has nothing to lose.
+    /// Starts the update of a slot. The old task keeps running until the new one is prepared. An old task
+    /// that has not started yet is replaced immediately.
     fn begin_update(&mut self, main: &'a Arc<Task>) {
         if main.status.state < TaskState::Starting {
             return self.replace_now_with(main, Reason::Updated, self.scope.wanted.id);
@@ -283,7 +298,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         );
     }
 
-    /// A drained or unsuitable node is left only when the replacement runs; a task that does not yet run moves.
+    /// Starts to move a task off its node. The task keeps running until its replacement can take over. A task
+    /// that has not started yet is replaced immediately.
     fn leave(&mut self, main: &'a Arc<Task>, reason: Reason) {
         if main.status.state < TaskState::Starting {
             return self.replace_now(main, reason);
@@ -312,8 +328,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         self.replace_now_with(main, reason, self.revision_for(main));
     }
 
-    /// The old task stops and the new one is made in one go. On a node that still speaks the new one starts
-    /// when the old one is gone.
+    /// Stops the old task and creates its replacement in the same step. If the old task's node is reachable,
+    /// the replacement starts only after the old task is gone.
     fn replace_now_with(&mut self, main: &'a Arc<Task>, reason: Reason, revision: RevisionId) {
         let fresh_content = reason == Reason::Updated;
         let held = main
@@ -326,7 +342,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         self.create(main.plan.slot, revision, Some((main.id, reason)), start);
     }
 
-    /// The data of a slot is where its task works on it, also where another was about to begin elsewhere.
+    /// Pins the slot's volumes to the node of `main`, in case an abandoned replacement had pinned them to
+    /// another node.
     fn keep_home(&mut self, main: &Task) {
         let home = self.slot(main.plan.slot).and_then(|slot| slot.home);
         let node = main
@@ -342,14 +359,14 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         }
     }
 
-    /// A task that its data binds waits for its node, and says so.
+    /// Leaves a task that a local volume pins to its node in place, and records that as its pending reason.
     fn stay_bound(&mut self, main: &'a Arc<Task>) {
         let volume = self.scope.bound_by(main).unwrap_or_default();
         self.draft
             .set_pending(main.id, self.scope.bound_reason(main, volume));
     }
 
-    /// A move for an even load that did not come about is not tried again: nothing is wrong where the task is.
+    /// Cancels a rebalance move. It is not retried, because the task is healthy where it is.
     fn moves_no_more(&mut self, main: &Task) {
         if main.plan.moves_to.is_some()
             && let Some(task) = self.draft.task_mut(main.id)
@@ -358,7 +375,7 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         }
     }
 
-    /// A task that has its place waits for nothing, or for another service.
+    /// Updates the pending reason of an assigned task, which can only be waiting for a dependency.
     fn say_pending(&mut self, main: &'a Arc<Task>) {
         let waits = match main.plan.desired {
             DesiredState::Ready => self.draft.waits_for(main.plan.service, main.plan.revision),
@@ -370,7 +387,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         }
     }
 
-    /// Outdated tasks are replaced by the rollout; what ends meanwhile comes back as it was.
+    /// Returns the revision for a replacement of `task`. During a rollout an outdated task restarts with its
+    /// own revision, because only the rollout updates slots.
     fn revision_for(&self, task: &Task) -> RevisionId {
         let rollout = self.scope.is_paused() || self.scope.rolling().is_some();
         if rollout && !self.scope.is_current(task) {
@@ -380,7 +398,8 @@ impl<'r, 'd, 'a> Actor<'r, 'd, 'a> {
         }
     }
 
-    /// The restart delay that is left since a task of this content ended in the slot by its own fault.
+    /// Returns the start and length of the restart delay that still applies after a task with this revision's
+    /// template failed in the slot.
     fn held(&self, key: SlotKey, revision: RevisionId) -> Option<(Timestamp, u64)> {
         let content = |id| self.scope.state.revision(id).map(|revision| revision.digest);
         let slot = self

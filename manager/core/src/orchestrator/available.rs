@@ -1,4 +1,5 @@
-//! `min_available`: so many tasks of a service go on running, whatever is updated, drained or moved. Told from stored tasks.
+//! Enforces `min_available`: updates, drains and moves must leave that many tasks of a service running. The
+//! count is derived from the stored tasks.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,8 @@ use super::evict::{is_lost, runs};
 use super::moves::is_move;
 
 impl Draft<'_> {
-    /// Whether a task must go on running although it is to be updated or moved: too few others do. It says so.
+    /// Returns whether stopping a task for an update or a move would violate `min_available`. If so, records
+    /// that as the task's pending reason.
     pub(super) fn is_needed(&mut self, id: TaskId, reason: &Reason) -> bool {
         let may_wait = *reason == Reason::Updated || is_move(reason);
         let shortage = self
@@ -22,14 +24,14 @@ impl Draft<'_> {
         let needed = shortage.is_some();
         if needed {
             self.set_pending(id, shortage);
-            // It was on its way out already, perhaps, and has to work again.
+            // The task may already be draining, and must receive connections again.
             self.stay(id);
         }
         needed
     }
 }
 
-/// How many others run, where that is less than the service asks for.
+/// Returns a `MinAvailable` reason if too few other slots would be running without `task`.
 fn shortage(draft: &Draft<'_>, task: &Task) -> Option<Reason> {
     let service = draft.state.service(task.plan.service)?;
     let asked = service.settings.min_available;
@@ -44,17 +46,18 @@ fn shortage(draft: &Draft<'_>, task: &Task) -> Option<Reason> {
     };
     let others =
         slots_where(&|other| other.id != task.id && other.plan.leaving.is_none() && still_runs(draft, other));
-    // Where its successor runs already, the service has no less without it.
+    // If the task's replacement is already running, stopping the task does not reduce availability.
     if others.contains(&task.plan.slot) {
         return None;
     }
     let running = others.len() as u64;
     let slots = match service.settings.mode {
         Mode::Replicated { replicas } => replicas,
-        // Nobody brings back what is on a lost node: the others cannot wait for that.
+        // Exclude global tasks on down nodes. They cannot be replaced, so the other tasks must not wait for
+        // them.
         _ => slots_where(&|other| other.plan.desired.wants_to_run() && !is_away(draft, other)).len() as u64,
     };
-    // Else one slot at a time may be without.
+    // Always allow one slot to be down, or no task could ever be replaced.
     let wanted = asked.min(slots.saturating_sub(1));
     (running < wanted).then_some(Reason::MinAvailable { running, wanted })
 }
@@ -81,7 +84,7 @@ mod tests {
     use crate::ids::IdSource;
     use crate::state::Change;
 
-    /// A task on each of three nodes, of a service of which two must run.
+    /// Creates a global service on three nodes with `min_available` set to 2.
     fn everywhere() -> (Fixture, [NodeId; 3], [TaskId; 3]) {
         let mut fixture = Fixture::new();
         let nodes = [fixture.node(), fixture.node(), fixture.node()];
@@ -124,7 +127,7 @@ mod tests {
         let mut ids = IdSource::from_seed(7);
         let mut draft = Draft::new(&fixture.state, &mut ids, fixture.now);
         assert!(!draft.is_needed(tasks[1], &Reason::NodeDrained(drained)));
-        // Another one has failed since.
+        // Another task fails in the meantime.
         draft.task_mut(tasks[2]).unwrap().status.state = TaskState::Failed;
         assert!(draft.is_needed(tasks[1], &Reason::NodeDrained(drained)));
         assert_eq!(draft.task(tasks[1]).unwrap().plan.leaving, None);

@@ -1,5 +1,7 @@
-//! Whether a task has what its service wants: the same content, or one that differs in nothing but where tasks may run,
-//! on a node where they may run now, too. Such a task need not be replaced. Looks only.
+//! Decides whether a task is up to date, so that an update need not replace it.
+//!
+//! A task is up to date if it has the desired template, or if only the placement rules differ and its node
+//! satisfies the new ones.
 
 use shoal_proto::node::Node;
 use shoal_proto::service::{Placement, TaskTemplate};
@@ -8,7 +10,8 @@ use shoal_proto::task::Task;
 use crate::scheduler::filter::Request;
 use crate::state::State;
 
-/// Whether a task is made of what its service wants, or may stay all the same.
+/// Returns whether `task` has its service's desired template, or differs only in placement rules that its
+/// node satisfies.
 #[must_use]
 pub fn is_up_to_date(state: &State, task: &Task) -> bool {
     let wanted = state
@@ -29,17 +32,17 @@ pub fn is_up_to_date(state: &State, task: &Task) -> bool {
         })
 }
 
-/// Whether a node takes tasks of the wanted content, whatever else runs there.
+/// Returns whether `node` is eligible for the desired template, ignoring the other tasks on it.
 #[must_use]
 pub fn may_stay(wanted: &Request<'_>, node: &Node) -> bool {
     wanted.suitability(node).is_none()
 }
 
-/// Whether two contents are the same but for their constraints, platforms and preferences, or a limit per node that was
-/// raised. A lower limit is carried out: tasks beyond it move.
+/// Returns whether two templates differ only in constraints, platforms, spread preferences or a raised
+/// per-node replica limit. A lowered limit is a real change, because the excess tasks must move.
 #[must_use]
 pub fn differs_in_placement_alone(was: &TaskTemplate, is: &TaskTemplate) -> bool {
-    // A new field of a template must be thought of here.
+    // Destructure exhaustively, so that a new template field causes a compile error here.
     let TaskTemplate {
         container,
         resources,
@@ -62,7 +65,8 @@ pub fn differs_in_placement_alone(was: &TaskTemplate, is: &TaskTemplate) -> bool
 
 fn is_as_wide(was: &Placement, is: &Placement) -> bool {
     let Placement {
-        // What these ask of a node is asked of the task's own; a preference is about tasks that are placed.
+        // The caller checks constraints and platforms against the task's node. Spread preferences only affect
+        // new placements.
         constraints: _,
         platforms: _,
         platforms_asked: _,

@@ -1,23 +1,26 @@
-//! Crash loops: tasks of one slot that fail one after the other. The wait before the next grows, so that a broken image
-//! does not keep a node and a registry busy for ever. It lives in the slot, so a new leader goes on where the last one was.
+//! Exponential backoff for crash loops, in which the tasks of a slot fail repeatedly. It keeps a broken image
+//! from loading a node and a registry indefinitely.
+//!
+//! The failure count is stored in the slot, so it survives a leader change.
 
 use shoal_proto::service::{Crashes, RestartPolicy, Slot};
 use shoal_proto::task::{Task, TaskState};
 use shoal_proto::time::Timestamp;
 
-/// Failures in a row that make a crash loop: from this one on each wait is twice the one before.
+/// Number of consecutive failures that make a crash loop. From this failure on, the delay doubles each time.
 pub const LOOP_ENDS: u64 = 3;
 
-/// The longest wait between two tasks of a crash loop, where the policy's own delay is not longer.
+/// Maximum backoff, unless the restart policy's own delay is longer.
 pub const DELAY_MAX_MS: u64 = 300_000;
 
-/// A task that ran for so long ran well: what fails after it begins at the policy's delay again.
+/// A task that has run this long counts as stable, and its failure resets the backoff to the policy's delay.
 pub const RAN_WELL_MS: u64 = 60_000;
 
-/// What a delay of nothing grows from.
+/// Minimum base of the backoff, so that a zero delay also grows.
 const DELAY_MIN_MS: u64 = 500;
 
-/// Notes the end of a task that was at fault. One that ended as it should, or had run well, ends a loop.
+/// Records a termination that was the task's own fault. A successful exit or a stable run resets the failure
+/// count.
 pub fn note(slot: &mut Slot, ended: &Task, at: Timestamp) {
     let (status, before) = (&ended.status, slot.crashes);
     let ran_ms = status
@@ -30,14 +33,14 @@ pub fn note(slot: &mut Slot, ended: &Task, at: Timestamp) {
     });
 }
 
-/// The loop a slot is in, if it is in one.
+/// Returns the slot's failure streak if it is long enough to be a crash loop.
 #[must_use]
 pub fn of(slot: &Slot) -> Option<Crashes> {
     slot.crashes.filter(|crashes| crashes.ends >= LOOP_ENDS)
 }
 
-/// How long the next task of a slot waits after the last one ended by its own fault. Where the policy bounds the attempts,
-/// that bound ends the loop, and the delay stays as it was asked for.
+/// Returns the restart delay after a task of the slot ended by its own fault. There is no backoff if the
+/// policy limits the attempts, because that limit ends the loop.
 #[must_use]
 pub fn delay_ms(policy: &RestartPolicy, slot: &Slot) -> u64 {
     let Some(crashes) = of(slot).filter(|_| policy.max_attempts == 0) else {

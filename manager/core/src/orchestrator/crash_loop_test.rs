@@ -1,4 +1,4 @@
-//! How the wait of a crash loop grows, and what ends one.
+//! Tests of how the crash loop backoff grows and resets.
 
 use shoal_proto::id::{RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
@@ -27,7 +27,7 @@ fn slot() -> Slot {
     }
 }
 
-/// A task that ended at `ms` after it ran for so long.
+/// Builds a task that ended at `ms` after running for `ran_ms`.
 fn ended(state: TaskState, ms: u64, ran_ms: Option<u64>) -> Task {
     let (service, revision) = (ServiceId::new(at(0), 1), RevisionId::new(at(0), 1));
     Task {

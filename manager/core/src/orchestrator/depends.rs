@@ -1,5 +1,8 @@
-//! What a deployment waits for: whether another service is as it was asked for, and which tasks stay prepared until it
-//! is. What is met is struck from the service for good, so that nothing that happens later holds anything back.
+//! Service dependencies (`depends_on`). A newly deployed service's tasks stay prepared until its dependencies
+//! meet their conditions.
+//!
+//! A dependency that is met is removed from the service permanently, so a later failure of that dependency
+//! does not block the service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,17 +22,17 @@ use super::scope::Scope;
 use super::{job, restart};
 use crate::state::State;
 
-/// Whether a dependency is as it was asked for.
+/// Whether a dependency meets its condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Standing {
     Met,
-    /// Not yet.
+    /// Not met yet.
     Comes,
-    /// Not without an operator.
+    /// Cannot be met without an operator's action.
     Stuck(Reason),
 }
 
-/// The service without what it need not wait for any more; none while all it waits for is still to come.
+/// Returns a copy of `service` without the dependencies that are now met, or `None` if none of them is met.
 #[must_use]
 pub fn strike(state: &State, service: &Service, now: Timestamp) -> Option<Service> {
     let open = |wanted: &&Dependency| stand(state, service, wanted) != Standing::Met;
@@ -41,7 +44,7 @@ pub fn strike(state: &State, service: &Service, now: Timestamp) -> Option<Servic
         waits_for,
         ..service.clone()
     };
-    // What its update may take begins now.
+    // The rollout's deadline starts now.
     if let Some(rollout) = released
         .rollout
         .as_mut()
@@ -52,8 +55,10 @@ pub fn strike(state: &State, service: &Service, now: Timestamp) -> Option<Servic
     Some(released)
 }
 
-/// Whether tasks of this content stay prepared: those of what is deployed now. While an update waits, tasks of the
-/// content before go on as ever; a service of which nothing ran yet has no such content.
+/// Returns whether tasks of `revision` must stay prepared because the service waits for dependencies.
+///
+/// Only the newly deployed template is blocked, so tasks of the previous one keep running and restarting. If
+/// the service has never run, all of its revisions are blocked.
 #[must_use]
 pub fn holds(state: &State, service: ServiceId, revision: RevisionId) -> bool {
     let waiting = state
@@ -64,7 +69,8 @@ pub fn holds(state: &State, service: ServiceId, revision: RevisionId) -> bool {
         .is_some_and(|waiting| content(revision) == content(waiting.revision) || !has_run(state, waiting.id))
 }
 
-/// Whether the rollout begins later: when what the service depends on is through with its own. It says so.
+/// Returns whether the rollout must wait for the service's dependencies. If so, records that as the rollout's
+/// reason.
 pub(super) fn holds_rollout(draft: &mut Draft<'_>, scope: &Scope<'_>) -> bool {
     let Some(rollout) = scope.rolling().filter(|_| has_run(scope.state, scope.service.id)) else {
         return false;
@@ -83,15 +89,15 @@ pub(super) fn holds_rollout(draft: &mut Draft<'_>, scope: &Scope<'_>) -> bool {
     true
 }
 
-/// Whether any task of the service ever ran, as far as is remembered.
+/// Returns whether any stored task of the service has ever run.
 #[must_use]
 pub fn has_run(state: &State, service: ServiceId) -> bool {
     let mut tasks = state.tasks_of_service(service);
     tasks.any(|task| task.status.running_since.is_some())
 }
 
-/// What the service waits for first, for those who ask why it does not run; what needs an operator goes before what
-/// comes by itself.
+/// Returns the reason that the service is waiting. A dependency that needs an operator takes priority over
+/// one that is still pending.
 #[must_use]
 pub fn reason(state: &State, service: &Service) -> Option<Reason> {
     let stuck = |wanted: &&Dependency| matches!(stand(state, service, wanted), Standing::Stuck(_));
@@ -130,8 +136,9 @@ fn stand(state: &State, waiting: &Service, wanted: &Dependency) -> Standing {
     last.map_or(Standing::Comes, |last| Standing::Stuck(restart::end_reason(last)))
 }
 
-/// An update of the other service is waited for to its end. One that failed and went back since this service was
-/// deployed did not bring what it was deployed with.
+/// Returns the dependency's state if its rollout determines it. A rollout must complete first. If it failed
+/// and rolled back after `waiting` was deployed, the dependency is stuck, because it lacks the version that
+/// `waiting` was deployed with.
 fn rolls(waiting: &Service, found: &Service) -> Option<Standing> {
     let rollout = found.rollout.as_ref()?;
     let why = || rollout.reason.clone().unwrap_or(Reason::Updated);
@@ -149,7 +156,7 @@ fn rolls(waiting: &Service, found: &Service) -> Option<Standing> {
     }
 }
 
-/// Whether the condition holds for as many slots as the service should have.
+/// Returns whether `condition` holds for all the desired slots of the service.
 pub(super) fn is_as_asked(scope: &Scope<'_>, condition: Condition) -> bool {
     if let (Some(job), Condition::Completed) = (&scope.service.job, condition) {
         return job.iteration == scope.wanted.id && job.state == JobState::Complete;
@@ -157,12 +164,12 @@ pub(super) fn is_as_asked(scope: &Scope<'_>, condition: Condition) -> bool {
     fill_slots(scope, |task| is_so(scope, task, condition))
 }
 
-/// Whether a task is made of what is wanted, and the condition holds for it.
+/// Returns whether `task` is up to date and meets `condition`.
 pub(super) fn is_so(scope: &Scope<'_>, task: &Task, condition: Condition) -> bool {
     scope.is_current(task) && holds_for(scope.state, task, condition)
 }
 
-/// Whether as many slots as the service should have hold a task that fits.
+/// Returns whether all the desired slots of the service have a task for which `fits` is true.
 pub(super) fn fill_slots(scope: &Scope<'_>, fits: impl Fn(&Task) -> bool) -> bool {
     let mut slots = BTreeMap::<SlotKey, bool>::new();
     for task in scope.state.tasks_of_service(scope.service.id) {
@@ -174,7 +181,7 @@ pub(super) fn fill_slots(scope: &Scope<'_>, fits: impl Fn(&Task) -> bool) -> boo
         Mode::ReplicatedJob {
             total_completions, ..
         } => fit >= total_completions,
-        // Slots of nodes that were left hold history alone.
+        // Ignore the slots of nodes that are no longer eligible. They hold only history.
         Mode::Global | Mode::GlobalJob => {
             job::nodes_of(scope).all(|node| slots.get(&SlotKey::Node(node.id)) == Some(&true))
         }
@@ -190,7 +197,8 @@ fn holds_for(state: &State, task: &Task, condition: Condition) -> bool {
     }
 }
 
-/// The last task of a slot that gets no other; one that did not end well, if there is one.
+/// Returns the last task of a slot that has exhausted its restart attempts. Prefers a task that did not
+/// complete successfully.
 pub(super) fn given_up<'a>(scope: &Scope<'a>) -> Option<&'a Arc<Task>> {
     let (state, id) = (scope.state, scope.service.id);
     let policy = &scope.service.settings.restart;

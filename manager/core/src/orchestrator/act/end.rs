@@ -1,4 +1,4 @@
-//! What follows when a task ended: it is counted where it was at fault, and the restart policy says what comes next.
+//! Handles a terminated task: counts an attempt if the task was at fault, and applies the restart policy.
 
 use std::sync::Arc;
 
@@ -38,7 +38,8 @@ impl<'a> Actor<'_, '_, 'a> {
         );
     }
 
-    /// A task that failed before its delay was over is replaced when it is: no faster loop than the policy's.
+    /// Returns whether `task` failed before its own restart delay ended, and if so schedules a wake-up for
+    /// the end of the delay. This keeps restarts from looping faster than the policy allows.
     pub(super) fn must_wait_out(&mut self, task: &Task) -> bool {
         let own = task.status.fault == Fault::Own;
         let until = restart::held_until(task, self.draft.now).filter(|_| own);
@@ -48,7 +49,8 @@ impl<'a> Actor<'_, '_, 'a> {
         until.is_some()
     }
 
-    /// Counts an end that was the task's own and asks the policy.
+    /// Counts an attempt if the task was at fault, and returns the restart policy's decision. Marks the slot
+    /// as exhausted if the task is not restarted.
     pub(super) fn judge_end(&mut self, ended: &Task) -> Verdict {
         let (service, key, revision) = (ended.plan.service, ended.plan.slot, ended.plan.revision);
         let now = self.draft.now;
@@ -66,7 +68,7 @@ impl<'a> Actor<'_, '_, 'a> {
         if let Verdict::Refuse(refusal) = &verdict {
             let slot = self.draft.slot_mut(service, key, revision);
             if slot.revision != revision {
-                // What tasks of another content did is not held against this one.
+                // Attempts of another revision do not count against this one.
                 restart::forget(slot, revision);
             }
             slot.spent = Some(refusal.clone());

@@ -1,4 +1,5 @@
-//! A slot with two wanted tasks: when the new one may run, when the old one goes, and what happens if either ends.
+//! Handles a slot with both a current task (`main`) and a replacement (`next`). Decides when the replacement
+//! starts, when the old task stops, and how to proceed if either one ends.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ impl<'a> Actor<'_, '_, 'a> {
             .map_or(Reason::Updated, |(_, why)| why.clone());
         let moves = matches!(why, Reason::Rebalanced(_));
         if !is_open(next) && moves {
-            // Nothing was wrong with the slot: an attempt elsewhere is not held against it.
+            // A failed rebalance move does not count as an attempt, because the slot was healthy.
             return self.keep_main(main, next, restart::end_reason(next));
         }
         if !is_open(next) {
@@ -32,7 +33,7 @@ impl<'a> Actor<'_, '_, 'a> {
         let overtaken = why == Reason::Updated || self.plan.begin.contains(&facts.key);
         if overtaken && !self.scope.is_current(next) {
             if let Standing::Lost(lost) = self.scope.standing(main) {
-                // Nothing of the slot is known to run: the new content takes its place at once.
+                // No task of the slot is known to be running, so switch to the desired revision immediately.
                 self.draft.stop(main.id, DesiredState::Shutdown, lost);
                 return self.replace_now_with(next, Reason::Updated, self.scope.wanted.id);
             }
@@ -54,15 +55,16 @@ impl<'a> Actor<'_, '_, 'a> {
         self.succeed(facts, main, next, why);
     }
 
-    /// Whether the old task has to be replaced, and the new content cannot do that: it has no place, or its update is
-    /// paused. Then the slot gets back what it had, as if there were no update.
+    /// Returns whether the old task needs a replacement that the update cannot provide, because the new task
+    /// is unassigned or the update is paused. The slot then falls back to its old revision, as if there were
+    /// no update.
     fn comes_back(&self, main: &Task, next: &Task, why: &Reason) -> bool {
         let paused = self.scope.is_paused();
         let goes = !is_open(main)
             || match self.scope.standing(main) {
                 Standing::Fine => false,
                 Standing::Lost(_) | Standing::Gone(_) => true,
-                // While the new content has yet to be tried it may well find a place.
+                // The new task may still be placed if the scheduler has not tried it yet.
                 Standing::Leaving(_) => {
                     paused || matches!(next.plan.pending.as_deref(), Some(Reason::NoSuitableNode(_)))
                 }
@@ -71,7 +73,7 @@ impl<'a> Actor<'_, '_, 'a> {
         *why == Reason::Updated && next.status.state < TaskState::Running && goes && waits
     }
 
-    /// The new task is well, and the old one has not ended: which of them runs.
+    /// Decides which task should run when neither has ended and the replacement's node is usable.
     fn succeed(&mut self, facts: &Facts<'a>, main: &'a Arc<Task>, next: &'a Arc<Task>, why: Reason) {
         let updates = why == Reason::Updated;
         let runs = runs(next);
@@ -82,9 +84,9 @@ impl<'a> Actor<'_, '_, 'a> {
                 self.draft.stop(main.id, DesiredState::Shutdown, reason);
                 self.promote_unheld(next);
             }
-            // Its node may come back before the other runs.
+            // The old task's node may recover before the replacement runs.
             Standing::Lost(_) if !runs && (updates || matches!(why, Reason::NodeDown(_))) => {
-                // What was made for the loss of the node is counted already.
+                // A replacement created for the node failure has already counted against the eviction limit.
                 let counts = updates && next.plan.desired == DesiredState::Ready;
                 if !counts || self.may_evict() {
                     self.promote_unheld(next);
@@ -98,12 +100,12 @@ impl<'a> Actor<'_, '_, 'a> {
             Standing::Fine if !runs && (!updates || self.went_ahead(next, &why)) => {
                 self.keep_main(main, next, Reason::Superseded(main.id));
             }
-            // The node fits again, but its replacement runs already: one of the two is enough.
+            // The node is suitable again, but the replacement is already running. Keep only the replacement.
             Standing::Fine if !updates => {
                 self.draft
                     .stop(main.id, DesiredState::Shutdown, Reason::Superseded(next.id));
             }
-            // Its node came back, and is to be left.
+            // The old task's node has recovered, but the task must leave it anyway.
             Standing::Leaving(leaves) if matches!(why, Reason::NodeDown(_)) => {
                 self.hand_over(facts, main, next, leaves);
             }
@@ -111,13 +113,14 @@ impl<'a> Actor<'_, '_, 'a> {
         }
     }
 
-    /// Whether a new task was let go that has to wait for the old one: the node of that was away, and has come back.
+    /// Returns whether `next` was promoted although it must not overlap with the old task. This happens when
+    /// the old task's node was down and has recovered.
     fn went_ahead(&self, next: &Task, why: &Reason) -> bool {
         let let_go = next.plan.desired != DesiredState::Ready && next.plan.inherits.is_none();
         let_go && !surge::may_run_beside(self.scope.state, self.scope.service, next, why)
     }
 
-    /// The new task goes, and the old one gets connections again if it was about to go.
+    /// Stops the replacement and keeps the old task, cancelling any move or connection drain.
     fn keep_main(&mut self, main: &Task, next: &Task, reason: Reason) {
         self.moves_no_more(main);
         self.keep_home(main);
@@ -177,7 +180,8 @@ impl<'a> Actor<'_, '_, 'a> {
         }
     }
 
-    /// The old task goes on until the new one is prepared, also where it has yet to come back after an end.
+    /// Keeps the old task in service until the new one is prepared. If the old task is itself waiting to
+    /// restart, promotes it when it is due.
     fn go_on(&mut self, main: &'a Arc<Task>) {
         if main.plan.desired == DesiredState::Ready {
             self.promote_when_due(main);
@@ -191,7 +195,8 @@ impl<'a> Actor<'_, '_, 'a> {
         }
     }
 
-    /// Lets a prepared task run once its delay is over and its predecessor is out of the way.
+    /// Promotes a prepared task once its restart delay has ended and its predecessor has stopped or timed
+    /// out.
     pub(super) fn promote_when_due(&mut self, task: &'a Arc<Task>) {
         if let Some(until) = restart::held_until(task, self.draft.now) {
             return self.draft.wake_by(until);
@@ -205,7 +210,7 @@ impl<'a> Actor<'_, '_, 'a> {
     }
 }
 
-/// Whether a new task has come as far as to take over.
+/// Returns whether the replacement is running and can take over.
 fn runs(next: &Task) -> bool {
     next.status.state == TaskState::Running
 }
