@@ -1,4 +1,8 @@
-//! What every order of an operator is planned with, and why one is refused: in words, and in a kind that a caller can act on.
+//! Shared types for planning operator requests.
+//!
+//! Planning validates a request against the current state and produces the changes to propose through Raft.
+//! It never modifies the state. A rejected request yields a message for the operator and an error kind for
+//! programs.
 
 use std::fmt;
 
@@ -11,71 +15,71 @@ use crate::service::resolve::ResolveError;
 use crate::service::revise::{Request, ReviseError};
 use crate::state::{Conflict, State};
 
-/// What a write may use while it is planned.
+/// The inputs for planning a write.
 #[derive(Debug)]
 pub struct Plan<'a> {
-    /// What it is planned against.
+    /// The state to plan against.
     pub state: &'a State,
-    /// For what it makes.
+    /// Source of ids for new objects.
     pub ids: &'a mut IdSource,
     /// Cluster time.
     pub now: Timestamp,
 }
 
-/// What an order does to one thing.
+/// The effect of a request on one object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Done {
-    /// It is as asked for already.
+    /// The object already matched the request.
     Unchanged,
-    /// It was not there.
+    /// The object was created.
     Created,
-    /// Other settings, or another content.
+    /// The object's settings, template or data changed.
     Updated,
-    /// A secret or config gets other labels, and no new version.
+    /// Only the labels of a secret or config changed, so it has no new version.
     Relabelled,
-    /// A content of before.
+    /// The service was returned to an earlier template.
     RolledBack,
-    /// New tasks of the same content.
+    /// The service's tasks are replaced with the same template.
     Restarted,
-    /// No replicas for a while.
+    /// The service was temporarily scaled to zero.
     Stopped,
-    /// The replicas that it had.
+    /// The service was scaled back to its previous replica count.
     Started,
-    /// It goes.
+    /// The object was removed.
     Removed,
 }
 
-/// An order that is not carried out, not even in part.
+/// A rejected request. No part of it is applied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{words}")]
 pub struct Refused {
-    /// Of what kind.
+    /// The error category, for programs.
     pub ground: Ground,
-    /// What is wrong, and what would be right.
+    /// The problem and its remedy, for the operator.
     pub words: String,
 }
 
-/// The kinds of refusals.
+/// The category of a rejected request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ground {
-    /// The order itself is wrong.
+    /// The request is invalid.
     Invalid,
-    /// What it names is not there.
+    /// The request refers to an object that does not exist.
     Missing,
-    /// Another has the name, port or address.
+    /// A name, port or address is already in use.
     Taken,
-    /// Not in this state of things.
+    /// The current state does not allow the request.
     Unfit,
-    /// Something else is under way: it may be tried again.
+    /// The request conflicts with a concurrent change and can be retried.
     Passing,
-    /// Over a limit.
+    /// A limit would be exceeded.
     Limit,
-    /// The state is not as it can be.
+    /// The stored state is inconsistent.
     Broken,
 }
 
 impl Plan<'_> {
-    /// The same, for a change of one service in the name of `writer`.
+    /// Returns a request context for changing one service on behalf of `writer`.
     pub const fn by<'p>(&'p mut self, writer: &'p str) -> Request<'p> {
         Request {
             state: self.state,

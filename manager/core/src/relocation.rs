@@ -29,7 +29,7 @@ fn mounts(template: &TaskTemplate, volume: &Volume) -> bool {
     node_bound(template).any(|name| name == volume.name)
 }
 
-/// The services that mount a volume of this name, each with its current template.
+/// Returns the services that mount a volume of this name, each with its current template.
 pub fn services<'s>(
     state: &'s State,
     volume: &'s Volume,
@@ -39,7 +39,7 @@ pub fn services<'s>(
         .filter(|(_, template)| mounts(template, volume))
 }
 
-/// The tasks on the volume's node that mount it, including those that have ended.
+/// Returns the tasks on the volume's node that mount it, including terminal tasks.
 pub fn users<'s>(state: &'s State, volume: &'s Volume) -> impl Iterator<Item = &'s Arc<Task>> {
     let tasks = state.tasks_on_node(volume.node);
     tasks.filter(|task| {
@@ -49,10 +49,11 @@ pub fn users<'s>(state: &'s State, volume: &'s Volume) -> impl Iterator<Item = &
     })
 }
 
-/// Starts to move `volumes` to the node `to`. A volume that is already on its way there is left as it is.
+/// Starts to move `volumes` to the node `to`. Skips a volume that is already being moved there.
 ///
 /// # Errors
-/// When a service that mounts one of them could not run on the destination afterwards.
+/// Fails if scheduling is paused, the destination is unavailable, a volume is being moved elsewhere, or a
+/// service that mounts one of the volumes could not run on the destination.
 pub fn begin(
     state: &State,
     volumes: &[Arc<Volume>],
@@ -93,8 +94,10 @@ pub fn begin(
     Ok(group)
 }
 
-/// The node to suggest for volumes that leave `from`: an available one on which the fewest constraints of their services fail.
-/// Returns its name for a command line, and the commands that remove those constraints.
+/// Suggests a destination for volumes that leave `from`: the available node where the fewest of `services`
+/// have failing constraints.
+///
+/// Returns the node's name for use in a command line, and the commands that remove those constraints.
 #[must_use]
 pub fn suggest_destination(state: &State, from: NodeId, services: &[&Service]) -> (String, Vec<String>) {
     let candidates = state
@@ -114,7 +117,8 @@ pub fn suggest_destination(state: &State, from: NodeId, services: &[&Service]) -
         .unwrap_or_else(|| ("NODE".to_owned(), Vec::new()))
 }
 
-/// The command that removes the constraints of a service that fail on `node`. `None` if all of them hold.
+/// Returns the command that removes the service's constraints that fail on `node`, or `None` if all of them
+/// hold.
 pub(crate) fn unpin_command(state: &State, service: &Service, node: &Node) -> Option<String> {
     let constraints = &state.revision(service.revision)?.template.placement.constraints;
     let failing = constraints
@@ -181,7 +185,7 @@ pub fn complete(state: &State, volume: &Volume, relocation: &Relocation) -> Grou
     group
 }
 
-/// The volume after its move has ended with `error`.
+/// Returns the volume with its move marked as failed with `error`.
 #[must_use]
 pub fn fail(volume: &Volume, error: String) -> Volume {
     let failed = volume.relocation.clone().map(|relocation| Relocation {

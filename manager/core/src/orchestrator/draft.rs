@@ -1,5 +1,8 @@
-//! A step's working copy: what the parts of one step have decided so far, read before the state itself.
-//! Each object is written once, however many parts had a say. It turns into groups in `draft_groups`.
+//! The uncommitted changes of one leader step, as a copy-on-write overlay on the state.
+//!
+//! The orchestrator, the scheduler and the allocator all write to the same draft and read each other's
+//! changes from it, so a step writes each object at most once. `Draft::into_groups` converts the result into
+//! groups for a Raft proposal.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::btree_map::Entry;
@@ -23,29 +26,30 @@ use crate::ids::IdSource;
 use crate::scheduler::Nodes;
 use crate::state::{ObjectKey, State};
 
-/// Objects that one step changes at most, unless a large service raises it: see [`step_budget`]. The next step
-/// follows at once.
+/// Default limit on the objects that one step changes. A large service raises it: see [`step_budget`]. When a
+/// step reaches the limit, the next step starts immediately.
 pub const STEP_OBJECTS_MAX: usize = 500;
 
-/// The objects that one step may change in a service with so many `tasks`. Every step reads all of those tasks, so a fixed
-/// budget would make scaling quadratic.
+/// Returns the number of objects that one step may change in a service with this many `tasks`.
+///
+/// Every step reads all tasks of the service, so a fixed budget would make scaling quadratic.
 #[must_use]
 pub fn step_budget(tasks: usize) -> usize {
     STEP_OBJECTS_MAX.max(tasks / 2)
 }
 
-/// What a step has decided so far.
+/// The changes that the current step has made so far.
 #[derive(Debug)]
 pub struct Draft<'a> {
-    /// What was there before the step.
+    /// The state before the step.
     pub state: &'a State,
     /// Cluster time of the step.
     pub now: Timestamp,
-    /// Whether tasks that wait for a place are tried again in this step.
+    /// Whether the scheduler retries pending tasks in this step.
     pub(crate) retries_waiting: bool,
-    /// Tasks that may still be given up for lost nodes; counted when the first is.
+    /// Remaining budget for evictions from lost nodes. Computed on the first eviction.
     pub(super) evictions: Option<Allowance>,
-    /// Tasks that are on their way to another node; counted when the first is asked to go.
+    /// Number of tasks that are moving to another node. Computed on the first move.
     pub(super) moving: Option<u64>,
     pub(super) ids: &'a mut IdSource,
     pub(super) tasks: BTreeMap<TaskId, Arc<Task>>,
@@ -55,45 +59,45 @@ pub struct Draft<'a> {
     pub(super) volumes: BTreeMap<(String, NodeId), (Volume, SlotKey)>,
     pub(super) deleted: BTreeSet<ObjectKey>,
     pub(super) placed: Vec<(TaskId, NodeId)>,
-    /// What was heard of the nodes; none means: nothing.
+    /// The leader's in-memory reports from agents. `None` is treated as no reports.
     pub(crate) seen: Option<&'a Seen>,
-    /// Tasks that were asked to go in this step and are being taken out of traffic first.
+    /// Tasks that this step wants to stop, but that must drain their connections first.
     pub(super) leaves: BTreeSet<TaskId>,
-    /// Those of them that somebody may still send to.
+    /// The draining tasks for which some node has not yet acknowledged the drain.
     pub(crate) unheard: BTreeSet<TaskId>,
-    /// Addresses on networks, as this step gives them out and takes them back.
+    /// Network address pools, including this step's allocations and releases.
     pub(crate) pools: Pools,
-    /// See [`Draft::nodes`].
+    /// Lazily built node cache. See [`Draft::nodes`].
     pub(super) nodes: OnceCell<Nodes>,
-    /// On which of them something was claimed, and how often.
+    /// The node of each tentative reservation in `nodes`, one entry per reservation.
     pub(super) claimed: Vec<NodeId>,
     stopped: Vec<(TaskId, NodeId)>,
-    /// What services wait for, found out once in a step.
+    /// Cache of the reason why each service waits for a dependency.
     waits: RefCell<BTreeMap<ServiceId, Option<Reason>>>,
     wake_at: Option<Timestamp>,
-    /// Objects that this step may change.
+    /// Maximum number of objects that this step may change.
     pub(super) budget: usize,
 }
 
-/// A task to be made.
+/// Parameters for creating a task.
 #[derive(Debug, Clone)]
 pub struct NewTask {
-    /// Whose.
+    /// The service that owns the task.
     pub service: ServiceId,
-    /// Which place it fills.
+    /// The slot that the task fills.
     pub slot: SlotKey,
-    /// What it is made of.
+    /// The revision that provides the task's template.
     pub revision: RevisionId,
-    /// Where it should go.
+    /// The initial desired state. Overridden with `Ready` while the service waits for a dependency.
     pub desired: DesiredState,
-    /// The task it replaces, and why.
+    /// The task to replace, and the reason.
     pub replaces: Option<(TaskId, Reason)>,
-    /// Held back until then, as since and duration.
+    /// The restart delay, as its start time and its length in milliseconds.
     pub start_after: Option<(Timestamp, u64)>,
 }
 
 impl<'a> Draft<'a> {
-    /// Nothing decided yet.
+    /// Creates an empty draft on top of `state`.
     #[must_use]
     pub fn new(state: &'a State, ids: &'a mut IdSource, now: Timestamp) -> Self {
         Self {
@@ -123,44 +127,44 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Whether this step has decided enough.
+    /// Returns whether the step has used up its object budget.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.tasks.len() + self.slots.len() + self.deleted.len() >= self.budget
     }
 
-    /// Raises this step's budget to that of a service with so many `tasks`.
+    /// Raises the step's budget to that of a service with this many `tasks`.
     pub fn grow_budget(&mut self, tasks: usize) {
         self.budget = self.budget.max(step_budget(tasks));
     }
 
-    /// Asks for a look no later than `at`.
+    /// Requests another reconcile no later than `at`.
     pub fn wake_by(&mut self, at: Timestamp) {
         self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// The earliest look asked for since the last call.
+    /// Returns and clears the earliest requested wake-up time.
     pub fn take_wake(&mut self) -> Option<Timestamp> {
         self.wake_at.take()
     }
 
-    /// A task as decided so far.
+    /// Returns a task, including this step's changes.
     #[must_use]
     pub fn task(&self, id: TaskId) -> Option<&Task> {
         self.shared_task(id).map(Arc::as_ref)
     }
 
-    /// The same, to be kept while others are changed.
+    /// Returns a task as an `Arc`, which the caller can clone and hold while it modifies the draft.
     pub(crate) fn shared_task(&self, id: TaskId) -> Option<&Arc<Task>> {
         self.tasks.get(&id).or_else(|| self.state.task(id))
     }
 
-    /// What has become of a stored task so far, for who has it at hand.
+    /// Returns the draft's version of `stored`, or `stored` itself if it is unchanged. Avoids a state lookup.
     pub(super) fn as_decided<'t>(&'t self, stored: &'t Task) -> &'t Task {
         self.tasks.get(&stored.id).map_or(stored, Arc::as_ref)
     }
 
-    /// A task to change.
+    /// Returns a task for modification, copying it into the draft on first use.
     pub fn task_mut(&mut self, id: TaskId) -> Option<&mut Task> {
         let task = match self.tasks.entry(id) {
             Entry::Occupied(known) => known.into_mut(),
@@ -169,11 +173,11 @@ impl<'a> Draft<'a> {
         Some(Arc::make_mut(task))
     }
 
-    /// The same, for who has just read the task from here: it is not looked for again.
+    /// Like `task_mut`, for a task that the caller has just read from this draft. Avoids a state lookup.
     pub(crate) fn task_as_read(&mut self, task: Arc<Task>) -> &mut Task {
         let task = match self.tasks.entry(task.id) {
             Entry::Occupied(known) => {
-                // It can be changed in its place then.
+                // Drop the extra reference so that `make_mut` does not have to clone.
                 drop(task);
                 known.into_mut()
             }
@@ -182,7 +186,7 @@ impl<'a> Draft<'a> {
         Arc::make_mut(task)
     }
 
-    /// Says what a task waits for, or that it no longer does; writes nothing where that is known.
+    /// Sets or clears a task's pending reason. Does not write the task if the reason is unchanged.
     pub(super) fn set_pending(&mut self, id: TaskId, why: Option<Reason>) {
         if self
             .task(id)
@@ -193,7 +197,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// A slot's memory as decided so far.
+    /// Returns a slot record, including this step's changes.
     #[must_use]
     pub fn slot(&self, service: ServiceId, key: SlotKey) -> Option<&Slot> {
         self.slots
@@ -201,7 +205,7 @@ impl<'a> Draft<'a> {
             .or_else(|| self.state.slot(service, key).map(Arc::as_ref))
     }
 
-    /// A slot's memory to change; made when it is the first thing to remember.
+    /// Returns a slot record for modification, creating it for `revision` if none exists.
     pub fn slot_mut(&mut self, service: ServiceId, key: SlotKey, revision: RevisionId) -> &mut Slot {
         let state = self.state;
         self.slots
@@ -212,7 +216,7 @@ impl<'a> Draft<'a> {
             })
     }
 
-    /// A service as decided so far.
+    /// Returns a copy of a service, including this step's changes.
     #[must_use]
     pub fn service(&self, id: ServiceId) -> Option<Service> {
         self.services
@@ -221,12 +225,12 @@ impl<'a> Draft<'a> {
             .or_else(|| self.state.service(id).map(|s| Service::clone(s)))
     }
 
-    /// Writes a service.
+    /// Writes a service to the draft.
     pub fn put_service(&mut self, service: Service) {
         self.services.insert(service.id, service);
     }
 
-    /// A revision, also one made in this step.
+    /// Returns a revision from the draft or the state.
     #[must_use]
     pub fn revision(&self, id: RevisionId) -> Option<Arc<Revision>> {
         self.revisions
@@ -235,7 +239,7 @@ impl<'a> Draft<'a> {
             .cloned()
     }
 
-    /// Makes a revision with the content of an older one under the next number of its service.
+    /// Creates a copy of `older` with a new id and the given revision number.
     pub fn repeat_revision(&mut self, older: &Revision, number: u64) -> RevisionId {
         let id = self.ids.revision(self.now);
         let revision = Revision {
@@ -248,7 +252,7 @@ impl<'a> Draft<'a> {
         id
     }
 
-    /// Makes a task.
+    /// Creates a task. If its service waits for a dependency, the task is held in desired state `Ready`.
     pub fn create(&mut self, new: NewTask) -> TaskId {
         let id = self.ids.task(self.now);
         let waits = self.waits_for(new.service, new.revision);
@@ -277,15 +281,17 @@ impl<'a> Draft<'a> {
         id
     }
 
-    /// Raises the desired state of a task that should end, once it is out of traffic: until then it is asked again in
-    /// each step. One that no agent ever had ends here and now.
+    /// Stops a task gracefully by raising its desired state.
+    ///
+    /// The task keeps running while `min_available` requires it and while its connections drain, so the
+    /// caller must repeat the call in every step. A task without a node becomes terminal immediately.
     pub fn stop(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
         if !self.is_needed(id, &reason) && self.may_stop(id) {
             self.stop_at_once(id, desired, reason);
         }
     }
 
-    /// The same, whoever may still send to it.
+    /// Stops a task without checking `min_available` or draining its connections.
     pub fn stop_at_once(&mut self, id: TaskId, desired: DesiredState, reason: Reason) {
         let now = self.now;
         let Some(task) = self.task(id).filter(|task| task.plan.desired < desired) else {
@@ -306,7 +312,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Which other service tasks of this content wait for, prepared.
+    /// Returns the dependency that holds tasks of this revision in desired state `Ready`, if any.
     #[must_use]
     pub fn waits_for(&self, service: ServiceId, revision: RevisionId) -> Option<Reason> {
         if !depends::holds(self.state, service, revision) {
@@ -320,7 +326,7 @@ impl<'a> Draft<'a> {
         reason.clone()
     }
 
-    /// Lets a task run, unless another service has to be there first.
+    /// Raises a task's desired state from `Ready` so that it starts, unless it waits for a dependency.
     pub fn promote(&mut self, id: TaskId) {
         let state = self.state;
         let free = |task: &Task| !depends::holds(state, task.plan.service, task.plan.revision);
@@ -333,7 +339,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Ends a task whose node is gone for good: nobody else will ever speak for it.
+    /// Marks a task as orphaned. Used when its node was removed, because no agent will report on it again.
     pub fn orphan(&mut self, id: TaskId, reason: Reason) {
         let now = self.now;
         let open = self.task(id).is_some_and(|task| !task.status.state.is_terminal());
@@ -343,27 +349,27 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Forgets an object.
+    /// Marks an object for deletion.
     pub fn delete(&mut self, key: ObjectKey) {
         self.deleted.insert(key);
     }
 
-    /// Notes that a task got this node in this step.
+    /// Records that this step assigned `task` to `node`.
     pub(crate) fn placed(&mut self, task: TaskId, node: NodeId) {
         self.placed.push((task, node));
     }
 
-    /// Tasks that were told to stop since the last call, and where they are.
+    /// Returns the tasks that were stopped since the last call, each with its node.
     pub fn take_stopped(&mut self) -> Vec<(TaskId, NodeId)> {
         std::mem::take(&mut self.stopped)
     }
 
-    /// The node of each task that this step changes.
+    /// Returns the node of each task that this step changes. May contain duplicates.
     pub fn touched_nodes(&self) -> impl Iterator<Item = NodeId> {
         self.tasks.values().filter_map(|task| task.plan.node)
     }
 
-    /// Services of which this step changes anything.
+    /// Returns the services affected by any change in this step.
     #[must_use]
     pub fn touched_services(&self) -> BTreeSet<ServiceId> {
         let tasks = self.tasks.values().map(|task| task.plan.service);
@@ -379,7 +385,7 @@ impl<'a> Draft<'a> {
             .collect()
     }
 
-    /// Tasks made in this step, in the order of their ids.
+    /// Returns the tasks created in this step, in id order.
     #[must_use]
     pub fn created(&self) -> Vec<TaskId> {
         self.tasks
@@ -389,7 +395,8 @@ impl<'a> Draft<'a> {
             .collect()
     }
 
-    /// Nodes that hold a volume of this name, and the services it was made for.
+    /// Returns the node and the owning service of each volume with this name, including volumes created in
+    /// this step.
     #[must_use]
     pub fn volumes_named(&self, name: &str) -> Vec<(NodeId, ServiceId)> {
         let stored = self
@@ -402,7 +409,7 @@ impl<'a> Draft<'a> {
             .collect()
     }
 
-    /// Nodes that some slot of the service calls its home.
+    /// Returns the nodes to which volumes pin any slot of the service.
     #[must_use]
     pub fn homes(&self, service: ServiceId) -> BTreeSet<NodeId> {
         let stored = self.state.slots_of(service).map(|slot| (slot.key, slot.home));
@@ -418,7 +425,7 @@ impl<'a> Draft<'a> {
         homes.into_values().flatten().collect()
     }
 
-    /// Records that the data of these volumes is on the node from now on, and that the slot belongs there.
+    /// Records that the named volumes are on `node`, and pins the task's slot to it if the slot is numbered.
     pub fn hold_volumes(&mut self, task: &Task, names: &[String], node: NodeId) {
         if names.is_empty() {
             return;

@@ -1,5 +1,7 @@
-//! Turns a draft into groups: one per slot, so that a conflict in one slot does not touch the others,
-//! each guarded by what it relied upon; then one per service. It decides nothing.
+//! Converts a draft into groups, the atomic units of a proposal.
+//!
+//! Each slot gets its own group, so a conflict in one slot does not affect the others. Each group is guarded
+//! by the objects that its decisions depended on.
 
 use std::sync::Arc;
 
@@ -14,12 +16,14 @@ use super::evict::is_lost;
 use super::slot::is_open;
 use crate::state::{Group, Guard, ObjectKey};
 
-/// Changes of one slot.
+/// A group and the slot that it changes.
 type OfSlot = ((ServiceId, SlotKey), Group);
 
 impl Draft<'_> {
-    /// The groups of everything decided. Networks come first: tasks rely on what they are given there. Services come
-    /// last: what their slots relied upon still stands then.
+    /// Converts the draft into groups, in the order in which they must be applied.
+    ///
+    /// Networks come first, because tasks depend on the address blocks allocated there. Services come last,
+    /// because the slot groups are guarded by the old service version.
     #[must_use]
     pub fn into_groups(mut self) -> Vec<Group> {
         self.release_addresses();
@@ -47,7 +51,7 @@ impl Draft<'_> {
     fn rely_on_services(&self, groups: &mut [OfSlot]) {
         let is_same = |((one, _), _): &OfSlot, ((next, _), _): &OfSlot| one == next;
         let find = |((id, _), _): &OfSlot| self.state.service(*id);
-        // All are found before any is read: they come from memory together then.
+        // Look up all services before reading any, so that the cache misses overlap.
         let services: Vec<_> = groups.chunk_by(is_same).map(|own| find(&own[0])).collect();
         for (own, service) in groups.chunk_by_mut(is_same).zip(services) {
             let Some(version) = service.map(|service| service.meta.version) else {
@@ -60,7 +64,7 @@ impl Draft<'_> {
         }
     }
 
-    /// The addresses of what is forgotten in this step.
+    /// Releases the addresses of the objects that this step deletes.
     fn release_addresses(&mut self) {
         let (state, now) = (self.state, self.now);
         for object in self.deleted.iter().filter_map(|key| state.object(key)) {
@@ -94,7 +98,8 @@ impl Draft<'_> {
         }
     }
 
-    /// The node whose loss is why a task is given up in this step: if it comes back first, it is not.
+    /// Returns the lost node from which this step evicts the task. The eviction must conflict if the node
+    /// recovers first.
     fn lost_to(&self, task: &Task) -> Option<&Arc<Node>> {
         match self.stopped_now(task)? {
             Reason::NodeDown(node) => self.state.node(*node),
@@ -102,7 +107,8 @@ impl Draft<'_> {
         }
     }
 
-    /// The node whose drain is why a task stops in this step: if that is taken back first, it does not.
+    /// Returns the drained node from which this step stops the task. The stop must conflict if the drain is
+    /// cancelled first.
     fn drained_from(&self, task: &Task) -> Option<&Arc<Node>> {
         match self.stopped_now(task)? {
             Reason::NodeDrained(node) => self.state.node(*node),
@@ -120,7 +126,8 @@ impl Draft<'_> {
             .then_some(reason)
     }
 
-    /// The lost node of a predecessor that is not waited for any longer: if it comes back first, it is.
+    /// Returns the lost node of the task's predecessor, if this step starts the task without waiting for the
+    /// predecessor to stop. The start must conflict if the node recovers first.
     fn passed_over(&self, task: &Task) -> Option<&Arc<Node>> {
         let (older, _) = task.plan.replaces()?;
         let before = self.state.task(task.id);
@@ -131,7 +138,7 @@ impl Draft<'_> {
         is_lost(node).then_some(node)
     }
 
-    /// Each on its own: to forget one thing never waits for another.
+    /// Returns one group per deletion, so that a conflict on one object does not block the others.
     fn deletions(&self) -> impl Iterator<Item = Group> {
         let known = self.deleted.iter().filter_map(|key| self.state.object(key));
         known.map(|object| {
@@ -157,9 +164,10 @@ impl Draft<'_> {
     }
 }
 
-/// One more group of a slot, to be joined with its others.
+/// Appends an empty group for a slot. `join` later merges the groups of each slot.
 fn group_of(groups: &mut Vec<OfSlot>, service: ServiceId, key: SlotKey) -> &mut Group {
-    // Room for what most of them are: one new task, which relies on its service, its revision and both halves of its node.
+    // Sized for the common case: one new task, guarded by its service, its revision, and its node's plan and
+    // status.
     let group = Group {
         guards: Vec::with_capacity(5),
         changes: Vec::with_capacity(1),
@@ -170,7 +178,8 @@ fn group_of(groups: &mut Vec<OfSlot>, service: ServiceId, key: SlotKey) -> &mut 
     &mut groups[at].1
 }
 
-/// Leaves one group for each slot, in the order of the slots. Mostly they are like that already.
+/// Sorts the groups by slot and merges those of the same slot. The input is usually sorted and unique
+/// already.
 fn join(groups: &mut Vec<OfSlot>) {
     groups.sort_by_key(|(slot, _)| *slot);
     groups.dedup_by(|(slot, later), (before, first)| {

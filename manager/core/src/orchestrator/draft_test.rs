@@ -1,4 +1,4 @@
-//! What a stop relies on, and what it waits for.
+//! Tests for the guards and the connection draining of `Draft::stop`.
 
 use std::net::Ipv4Addr;
 

@@ -1,5 +1,7 @@
-//! How many tasks may be given up for lost nodes: when many nodes vanish at once the fault is likely elsewhere, and
-//! a storm of replacements would hit those that are left. Counted from stored tasks, so a new leader goes on counting.
+//! Rate limit for evicting tasks from lost nodes.
+//!
+//! When many nodes fail at once the fault is probably elsewhere, and a burst of replacements would overload
+//! the remaining nodes. Evictions are counted from stored tasks, so the limit survives a leader change.
 
 use std::collections::BTreeMap;
 
@@ -12,15 +14,15 @@ use shoal_proto::time::Timestamp;
 use super::slot::is_open;
 use crate::state::State;
 
-/// The span in which evictions are counted.
+/// Length of the sliding window in which evictions are counted.
 pub const WINDOW_MS: u64 = 60_000;
 
-/// So many nodes, and more than a third of all, are no longer lost each by itself.
+/// Minimum number of lost nodes for a mass failure. More than a third of all nodes must also be lost.
 const MASS_MIN: usize = 3;
-/// What a cluster without a limit of its own gives up while so many are lost.
+/// Evictions per minute during a mass failure, if the cluster has no configured limit.
 pub const MASS_PER_MINUTE: u32 = 60;
 
-/// How many tasks may be given up in a minute now; none: as many as there are.
+/// Returns the current limit in evictions per minute, or `None` if there is no limit.
 fn limit(state: &State) -> Option<u32> {
     let lost = state.nodes().filter(|node| is_lost(node)).count();
     if lost == 0 {
@@ -33,28 +35,28 @@ fn limit(state: &State) -> Option<u32> {
     }
 }
 
-/// What is left of the limit.
+/// The evictions that the rate limit still allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Allowance {
-    /// There is no limit, or nobody to evict.
+    /// No limit applies, or no node is lost.
     Unlimited,
-    /// So many more; when there are none, the next at that time.
+    /// A limit applies.
     Limited {
-        /// How many.
+        /// Number of evictions still allowed.
         left: u32,
-        /// When the oldest of the span no longer counts.
+        /// The time at which the oldest eviction leaves the window.
         next_at: Timestamp,
     },
 }
 
 impl Allowance {
-    /// What the cluster's rule leaves at this moment.
+    /// Computes the remaining budget from the evictions in the current window.
     #[must_use]
     pub fn of(state: &State, now: Timestamp) -> Self {
         let Some(limit) = limit(state) else {
             return Self::Unlimited;
         };
-        // A task that is given up counts once, however often its replacement is tried.
+        // Count each evicted task once, even if it had several replacements.
         let mut given_up = BTreeMap::new();
         for (old, at) in state.tasks().filter_map(|task| gives_up(state, task)) {
             if now.ms_since(at) < WINDOW_MS {
@@ -69,10 +71,10 @@ impl Allowance {
         }
     }
 
-    /// Takes one; or says when the next may be taken.
+    /// Consumes one eviction from the budget.
     ///
     /// # Errors
-    /// The time from which on there is one again.
+    /// If the budget is exhausted, returns the time at which the next eviction is allowed.
     pub fn take(&mut self) -> Result<(), Timestamp> {
         match self {
             Self::Unlimited => Ok(()),
@@ -85,7 +87,9 @@ impl Allowance {
     }
 }
 
-/// The task on a lost node that this one was made for, or went ahead of in an update, and when.
+/// Returns the task that `task` evicted from a lost node, and the time of the eviction.
+///
+/// An update's replacement also counts if it was started without waiting for a predecessor on a lost node.
 fn gives_up(state: &State, task: &Task) -> Option<(TaskId, Timestamp)> {
     let (old, why) = task.plan.replaces()?;
     match why {
@@ -97,7 +101,8 @@ fn gives_up(state: &State, task: &Task) -> Option<(TaskId, Timestamp)> {
                 before.plan.stop_reason.as_deref(),
                 None | Some(Reason::NodeDown(_))
             );
-            // Its plan was last written when it was let go, or later for something else.
+            // `updated_at` is the time when the task was allowed to start, or later if its plan changed
+            // again.
             let let_go = task.meta.updated_at;
             let at = task
                 .status
@@ -109,7 +114,7 @@ fn gives_up(state: &State, task: &Task) -> Option<(TaskId, Timestamp)> {
     }
 }
 
-/// Whether a task runs, as far as its node can be asked.
+/// Returns whether a task is running on a node that is not lost.
 #[must_use]
 pub fn runs(state: &State, task: &Task) -> bool {
     let node = task
@@ -120,14 +125,14 @@ pub fn runs(state: &State, task: &Task) -> bool {
     node.is_some_and(|node| !is_lost(node))
 }
 
-/// Since when the state of an unfinished task is unknown, because its node is down.
+/// Returns the time when the node of an unfinished task was lost. The task's state is unknown from then on.
 #[must_use]
 pub fn lost_since(state: &State, task: &Task) -> Option<Timestamp> {
     let node = state.node(task.plan.node?)?;
     (is_lost(node) && !task.status.state.is_terminal()).then_some(node.status.since)
 }
 
-/// Whether a node does not answer.
+/// Returns whether a node or its Docker Engine is down.
 #[must_use]
 pub fn is_lost(node: &Node) -> bool {
     matches!(node.status.state, NodeState::Down | NodeState::EngineDown)

@@ -1,4 +1,5 @@
-//! Which nodes a global service has a task on. Chooses nodes; tasks are made and stopped elsewhere.
+//! Computes the desired slots of a global service: one per suitable node. The caller creates and stops the
+//! tasks.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +14,10 @@ use super::slot::Facts;
 use super::{Roster, Surplus};
 use crate::scheduler::filter;
 
-/// The slots of a global service: every node that fits. What is there stays while its node is down or paused;
-/// a new task comes only to a node that can take it.
+/// Returns the desired slots of a global service.
+///
+/// An existing slot is kept while its node is down or paused. A new slot is created only on an available
+/// node.
 #[must_use]
 pub(super) fn roster(draft: &Draft<'_>, scope: &Scope<'_>, slots: &BTreeMap<SlotKey, Facts<'_>>) -> Roster {
     let mut roster = Roster::default();

@@ -1,6 +1,8 @@
-//! Jobs: which slots are done, how many tasks run at once, and how far the whole is. An iteration is a revision: tasks of
-//! an older one stop, and nothing of theirs counts. A task that ended well stays as the record of its slot and is never
-//! run again; one that failed is tried again by the restart policy, as everywhere.
+//! Reconciles replicated and global jobs: limits concurrency, tracks completions and updates the job status.
+//!
+//! Each revision is one iteration of the job. Tasks of older iterations are stopped and their results do not
+//! count. A completed task is kept as the record that its slot is done, and the slot never runs again in that
+//! iteration. A failed task is retried according to the restart policy, as in any other service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,30 +24,32 @@ use super::{Roster, Surplus, dismiss, restart};
 use crate::scheduler::filter;
 use crate::state::State;
 
-/// Where a slot stands in the newest iteration. What is worth most comes first.
+/// The progress of a slot in the current iteration. On scale-down, slots with earlier variants are kept
+/// first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// A task of it ended well.
+    /// A task of the slot has completed successfully.
     Complete,
-    /// A task is to run to its end.
+    /// The slot has a task that should run to completion.
     Active,
-    /// A task failed, and none is tried again.
+    /// A task failed and the restart policy allows no retry.
     GivenUp,
-    /// Nothing fills it, and what did before has not stopped yet.
+    /// The slot has no active task, and its previous task is still stopping.
     Stopping,
-    /// Nothing fills it.
+    /// The slot has no active or stopping task.
     Empty,
 }
 
-/// What a step does to a job's slots.
+/// The slot changes that one step makes to a job.
 #[derive(Debug, Default)]
 struct Course {
     roster: Roster,
-    /// Slots whose turn comes when others have ended.
+    /// Number of slots that are not started in this step, because of the concurrency limit or the step
+    /// budget.
     later: usize,
 }
 
-/// Where tasks of a service should go: those of a job to their end.
+/// Returns the desired state for a started task of this service: `Complete` for a job, otherwise `Running`.
 #[must_use]
 pub fn goal(state: &State, service: ServiceId) -> DesiredState {
     match state.service(service) {
@@ -54,7 +58,8 @@ pub fn goal(state: &State, service: ServiceId) -> DesiredState {
     }
 }
 
-/// Whether a task is the record of a slot that is done: without it the slot would run again.
+/// Returns whether a task records the completion of a job slot. Deleting such a task would make the slot run
+/// again.
 #[must_use]
 pub fn is_record(state: &State, task: &Task) -> bool {
     let is_of_job = || {
@@ -66,7 +71,7 @@ pub fn is_record(state: &State, task: &Task) -> bool {
         && is_of_job().is_some_and(|service| is_done(task, service.revision))
 }
 
-/// Where a slot stands.
+/// Returns the progress of a slot in the current iteration.
 #[must_use]
 pub fn stage(scope: &Scope<'_>, facts: &Facts<'_>, now: Timestamp) -> Stage {
     let iteration = scope.wanted.id;
@@ -87,7 +92,7 @@ pub fn stage(scope: &Scope<'_>, facts: &Facts<'_>, now: Timestamp) -> Stage {
     }
 }
 
-/// Looks at one job and decides what its tasks should be. Returns the slots that are wanted.
+/// Reconciles one job and returns the keys of its desired slots.
 pub(super) fn reconcile<'a>(
     draft: &mut Draft<'_>,
     scope: &Scope<'a>,
@@ -125,7 +130,8 @@ pub(super) fn reconcile<'a>(
     left.chain(&course.roster.create).copied().collect()
 }
 
-/// Stops what is left of older iterations; whether nothing is. The new one begins when all were told.
+/// Stops the tasks of older iterations. Returns `true` if there were none to stop, so the new iteration can
+/// begin.
 fn end_older(draft: &mut Draft<'_>, scope: &Scope<'_>, slots: &BTreeMap<SlotKey, Facts<'_>>) -> bool {
     let tasks = slots.values().flat_map(|facts| &facts.all);
     let older =
@@ -142,8 +148,10 @@ fn end_older(draft: &mut Draft<'_>, scope: &Scope<'_>, slots: &BTreeMap<SlotKey,
     none
 }
 
-/// So many slots, and so many of them at once. What runs or is done stays before what failed when fewer are asked for.
-/// `needless` tasks still work in slots that another has done.
+/// Plans a replicated job with `total` slots, of which `at_once` may run concurrently (0 for no limit).
+///
+/// On scale-down, completed and active slots are kept in preference to failed ones. `needless` is the number
+/// of completed slots in which another task still runs; these count against the concurrency limit.
 fn numbered(stages: &BTreeMap<SlotKey, Stage>, total: u64, at_once: u64, needless: usize) -> Course {
     let total = usize::try_from(total).unwrap_or(usize::MAX);
     let at_once = match at_once {
@@ -158,7 +166,8 @@ fn numbered(stages: &BTreeMap<SlotKey, Stage>, total: u64, at_once: u64, needles
     let kept: BTreeSet<SlotKey> = filled.into_iter().map(|(_, key)| key).collect();
     let free = (1_u64..).map(SlotKey::Number).filter(|key| !kept.contains(key));
     let free: Vec<SlotKey> = free.take(total - kept.len()).collect();
-    // A new task may wait in a slot whose old one still stops; elsewhere that one takes up room.
+    // A stopping task counts against the concurrency limit, except for its own slot, where the new task waits
+    // for it.
     let room = at_once.saturating_sub(count(Stage::Active) + needless);
     let stops = |key: &&SlotKey| stages.get(key) == Some(&Stage::Stopping);
     let in_turn = free.iter().filter(stops).take(room);
@@ -184,7 +193,8 @@ fn numbered(stages: &BTreeMap<SlotKey, Stage>, total: u64, at_once: u64, needles
     }
 }
 
-/// Every node that fits, once. A task on a lost node is waited for: it may well go on there.
+/// Plans a global job, which runs once on every suitable node. A task on a lost node keeps its slot, because
+/// it may still be running.
 fn on_nodes(scope: &Scope<'_>, stages: &BTreeMap<SlotKey, Stage>) -> Course {
     let mut roster = Roster::default();
     for node in scope.state.nodes() {
@@ -207,13 +217,13 @@ fn on_nodes(scope: &Scope<'_>, stages: &BTreeMap<SlotKey, Stage>) -> Course {
     Course { roster, later: 0 }
 }
 
-/// The nodes on which a service that is on every node is to have a task, also before the leader has made them.
+/// Returns the nodes that should have a task of a global service or job, whether or not the tasks exist yet.
 pub fn nodes_of<'a>(scope: &Scope<'a>) -> impl Iterator<Item = &'a Arc<Node>> {
     let nodes = scope.state.nodes();
     nodes.filter(move |node| filter::availability(node).is_none() && unfit(scope, node).is_none())
 }
 
-/// What makes a node none for tasks of a service that is on every node.
+/// Returns the reason why a node must not run a task of a global service or job.
 pub(super) fn unfit(scope: &Scope<'_>, node: &Node) -> Option<Reason> {
     if node.plan.removing_since.is_some() || node.plan.availability == Availability::Drain {
         return Some(Reason::NodeDrained(node.id));
@@ -254,7 +264,7 @@ fn act<'a>(
     }
 }
 
-/// Stops what still runs in slots that are done, and writes down how far the job is.
+/// Stops leftover tasks in completed slots and updates the job status.
 fn settle(
     draft: &mut Draft<'_>,
     scope: &Scope<'_>,
@@ -280,7 +290,7 @@ fn settle(
     }
     let open = course.later + course.roster.create.len() + kept(Stage::Active).count();
     let failed = kept(Stage::GivenUp).count();
-    // A job for every node that finds none has not done anything yet.
+    // A global job without any suitable node has not run yet, so it is not complete.
     let nowhere = scope.is_global() && course.roster.kept.is_empty();
     let (state, reason) = match failed {
         _ if open > 0 || nowhere => (JobState::Running, None),
@@ -315,7 +325,8 @@ fn write(draft: &mut Draft<'_>, scope: &Scope<'_>, state: JobState, reason: Opti
     draft.put_service(service);
 }
 
-/// One task did the work: a lost one that came back with its result, or one that ended while it was to move.
+/// Stops the other tasks of a completed slot. They exist if a lost node returned with a completed task, or if
+/// a task completed while it was being moved.
 fn end_besides(draft: &mut Draft<'_>, iteration: RevisionId, facts: &Facts<'_>) {
     let done = facts.all.iter().find(|task| is_done(task, iteration));
     let Some(done) = done.map(|task| task.id) else {
@@ -331,7 +342,7 @@ fn is_done(task: &Task, iteration: RevisionId) -> bool {
     task.plan.revision == iteration && task.status.state == TaskState::Complete
 }
 
-/// Whether a task of the slot is still to work, or has not stopped yet.
+/// Returns whether a task of the slot is still active or stopping.
 fn is_busy(scope: &Scope<'_>, facts: &Facts<'_>, now: Timestamp) -> bool {
     let works = facts
         .all
@@ -340,7 +351,7 @@ fn is_busy(scope: &Scope<'_>, facts: &Facts<'_>, now: Timestamp) -> bool {
     works || stops_until(scope, facts).is_some_and(|until| until > now)
 }
 
-/// Until when a task that was told to stop counts as not gone.
+/// Returns the deadline for the slot's stopping task, after which the task is treated as stopped.
 fn stops_until(scope: &Scope<'_>, facts: &Facts<'_>) -> Option<Timestamp> {
     let leaving = facts.leaving().filter(|task| task.plan.node.is_some())?;
     let answers = matches!(scope.standing(leaving), Standing::Fine | Standing::Leaving(_));
@@ -348,7 +359,7 @@ fn stops_until(scope: &Scope<'_>, facts: &Facts<'_>) -> Option<Timestamp> {
     Some(since + stop_limit_ms(scope.state, leaving))
 }
 
-/// What the newest task said that was not tried again.
+/// Returns the exit reason of the most recent task in the exhausted slots.
 fn last_words<'f, 'a: 'f>(given_up: impl Iterator<Item = &'f Facts<'a>>) -> String {
     let last = given_up.filter_map(|facts| facts.all.last());
     let last = last.max_by_key(|task| (task.status.since, task.id));

@@ -1,5 +1,27 @@
-//! The orchestrator: from services to tasks. Create, scale, failure, drain, update and becoming leader are one
-//! level-triggered look at a service. It gives tasks no node; that is the scheduler's.
+//! The orchestrator creates and stops tasks until each service matches its spec.
+//!
+//! It is level-triggered. Creation, scaling, task failure, node drain, rolling update and leader change all
+//! run the same function, `reconcile`, which compares the desired and the stored state of one service.
+//! Progress is stored in tasks, slots and services, so a new leader continues where the old one stopped.
+//!
+//! A *slot* is one replica of a service. Slots are numbered in a replicated service and keyed by node in a
+//! global service. A slot normally has one active task (a task with a desired state up to running or
+//! complete), and two while that task is being replaced.
+//!
+//! ```text
+//! slot                       group the service's tasks by slot
+//!   |
+//! replicated, global, job    choose the slots to keep, create and remove
+//!   |
+//! update                     choose the outdated slots to replace now (not for jobs)
+//!   |
+//! act                        create, start and stop the tasks of each slot
+//!   |
+//! reaper                     delete old tasks, slots and revisions
+//! ```
+//!
+//! Every stage writes to the step's `Draft`, which limits the number of changes. When it is full, the service
+//! requests another step. New tasks have no node: the scheduler assigns one later in the same step.
 
 pub mod act;
 mod available;
@@ -39,34 +61,34 @@ use slot::Facts;
 
 use crate::state::{ObjectKey, State};
 
-/// How often a removed service checks whether its dependents have stopped.
+/// Interval at which a removed service checks whether its dependents have stopped.
 const DEPENDENTS_POLL_MS: u64 = 250;
 
-/// Which slots a service should have.
+/// The slots that a service should have.
 #[derive(Debug, Default)]
 struct Roster {
-    /// Slots with tasks that stay.
+    /// Existing slots to keep.
     kept: BTreeSet<SlotKey>,
-    /// Slots to fill.
+    /// Slots that need a new task.
     create: Vec<SlotKey>,
-    /// Slots that go.
+    /// Slots to remove, each with the reason.
     surplus: Vec<(SlotKey, Surplus)>,
-    /// Whether there is more to fill in the next step.
+    /// Whether the step budget left some slots to be created in the next step.
     more: bool,
 }
 
-/// Why a slot goes.
+/// The reason why a slot is removed.
 #[derive(Debug)]
 enum Surplus {
-    /// Fewer were asked for: its tasks are forgotten.
+    /// The service was scaled down. The slot's tasks are deleted.
     ScaledDown,
-    /// Its node should not have one: its tasks stay in the history.
+    /// The node is drained or unsuitable. The slot's tasks remain in the task history.
     Stopped(Reason),
-    /// Its node is gone: nobody will speak for its tasks.
+    /// The node was removed from the cluster. The slot's tasks are orphaned and deleted.
     Gone(Reason),
 }
 
-/// Looks at one service and decides what its tasks should be.
+/// Reconciles one service and writes the resulting changes to `draft`.
 pub fn reconcile(draft: &mut Draft<'_>, id: ServiceId) {
     let state = draft.state;
     let tasks = slot::tasks_by_slot(state, id);
@@ -92,7 +114,7 @@ fn reconcile_live(
     };
     let mut slots = slot::slots_of(&scope, tasks);
     if let Some(released) = depends::strike(state, service, draft.now) {
-        // Its tasks are looked at in the next step.
+        // A dependency was met. Reconcile the tasks in the next step, against the updated service.
         draft.put_service(released);
         draft.wake_by(draft.now);
         return slots.into_keys().collect();
@@ -136,7 +158,7 @@ fn decide<'a>(
     }
 }
 
-/// Lets tasks that got their node in this step run, where nothing holds them back.
+/// Starts the replacement tasks that were assigned a node in this step, unless they have to wait.
 pub fn promote_placed(draft: &mut Draft<'_>) {
     draft.placed.sort_unstable();
     for (id, _) in draft.placed.clone() {
@@ -205,7 +227,8 @@ fn remove_all(draft: &mut Draft<'_>, service: ServiceId) {
     }
 }
 
-/// Whether a service that depends on this one was removed with it and still has a task, within that task's time to stop.
+/// Returns whether a dependent service that was removed together with this one still has a running task.
+/// Tasks past their stop timeout are ignored.
 fn dependents_are_stopping(draft: &Draft<'_>, id: ServiceId) -> bool {
     let state = draft.state;
     let Some(service) = state.service(id) else {

@@ -1,5 +1,7 @@
-//! How many tasks leave drained or unsuitable nodes at once: each pulls an image and starts somewhere, and many at a time would
-//! hit those that stay. Told from stored tasks, so a new leader goes on counting.
+//! Limits how many tasks move between nodes at once, for drains, unsuitable nodes and rebalancing.
+//!
+//! Each move pulls an image and starts a container, so many at once would overload the destination nodes.
+//! Moves are counted from stored tasks, so the limit survives a leader change.
 
 use shoal_proto::id::TaskId;
 use shoal_proto::reason::Reason;
@@ -9,20 +11,20 @@ use shoal_proto::time::Timestamp;
 use super::draft::Draft;
 use super::slot::is_open;
 
-/// Tasks of the whole cluster that are on their way to another node at once.
+/// Maximum number of concurrent moves in the cluster.
 pub const MOVES_MAX: u64 = 20;
 
-/// A task that takes longer to run than that is in nobody's way any more, whatever it waits for.
+/// A replacement that is not running after this long stops counting against the limit.
 const MOVE_MS: u64 = 3 * 60_000;
 
-/// What is said of a task whose turn has not come.
+/// Pending reason of a task that the limit holds back.
 const WAITS: &str = "moves when others have moved";
 
-/// When to look again for a task that waits until others have moved.
+/// Interval at which a held-back task checks the limit again.
 const LOOK_MS: u64 = 1_000;
 
 impl Draft<'_> {
-    /// Whether another task may begin to move now; if so, it counts.
+    /// Counts one more move and returns `true`, or returns `false` if the limit is reached.
     pub(super) fn may_move(&mut self) -> bool {
         let (state, now) = (self.state, self.now);
         let under_way = || state.tasks().filter(|task| is_moving(task, now)).count() as u64;
@@ -32,14 +34,14 @@ impl Draft<'_> {
         may
     }
 
-    /// Says of a task that its turn to move comes later.
+    /// Marks a task as waiting for its turn to move, and schedules a retry.
     pub(super) fn waits_to_move(&mut self, id: TaskId) {
         self.set_pending(id, Some(Reason::Other(WAITS.to_owned())));
         self.wake_by(self.now + LOOK_MS);
     }
 }
 
-/// Whether a task goes to another node for this reason while its own still lives.
+/// Returns whether this replacement reason moves a task off a node that is still up.
 pub(super) const fn is_move(why: &Reason) -> bool {
     matches!(
         why,
@@ -47,8 +49,8 @@ pub(super) const fn is_move(why: &Reason) -> bool {
     )
 }
 
-/// A task that is made for one that leaves its node, has a place, and does not run yet. One without a place is in nobody's
-/// way, nor is one that waits after a failure.
+/// Returns whether a task counts against the limit: it replaces a moving task, has a node and is not running
+/// yet. Tasks with a restart delay do not count.
 fn is_moving(task: &Task, now: Timestamp) -> bool {
     let tries = task.plan.start_after.is_none() && now.ms_since(task.meta.created_at) < MOVE_MS;
     let leaves = task.plan.replaces().is_some_and(|(_, why)| is_move(why));

@@ -1,5 +1,7 @@
-//! How a deployment of a stack goes: whether all its services are as it asked for, or one of them failed. Reads only; what
-//! follows is written by whoever leads.
+//! Evaluates whether a stack deployment has converged, has failed or is still in progress.
+//!
+//! Problems that predate the deployment, in services that it did not change, neither fail nor delay it. This
+//! module only reads; the leader stores the result.
 
 use std::sync::Arc;
 
@@ -20,34 +22,36 @@ use super::{crash_loop, restart};
 use crate::state::State;
 use crate::status::Status;
 
-/// Where a deployment stands.
+/// The status of a stack deployment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Some services are on their way.
+    /// At least one service has not converged yet.
     Going,
-    /// All are as asked for, and were watched for long enough.
+    /// All services match their specs and have passed the monitoring period.
     Converged,
-    /// This one failed, and why.
+    /// The named service failed, for the given reason.
     Failed(String, Reason),
 }
 
-/// What makes a service good that runs as it was asked to.
+/// The condition under which a running, up-to-date service counts as converged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Good {
-    /// That it was watched for as long as its updates are.
+    /// The service has passed its update monitoring period.
     Watched,
-    /// That it does, and did not crash before.
+    /// No monitoring period is required, provided that the desired template has not crashed.
     AtOnce,
 }
 
-/// Looks at the services of a revision that is its stack's newest. One that was removed since counts no more.
+/// Evaluates the newest revision of a stack. Services that were removed since the deployment are ignored.
 #[must_use]
 pub fn judge(state: &State, revision: &StackRevision, now: Timestamp) -> Verdict {
     judge_all(state, revision, now, Good::Watched)
 }
 
-/// Whether all services of a revision are as it asked for when another one is about to follow it: nobody can watch them
-/// any longer, and whoever deployed them has seen them run.
+/// Returns whether all services of a revision have converged, without requiring the monitoring period.
+///
+/// Used when a newer deployment supersedes this one: monitoring cannot continue, and the operator has already
+/// seen the services run.
 #[must_use]
 pub fn stands(state: &State, revision: &StackRevision, now: Timestamp) -> bool {
     judge_all(state, revision, now, Good::AtOnce) == Verdict::Converged
@@ -77,7 +81,8 @@ fn judge_one(
         return failed(Reason::Operator(format!("{ROLLED_BACK_BY}{operator}")));
     }
     if let Some(rollout) = &service.rollout {
-        // Trouble of the very moment at which a way back begins is its cause.
+        // A failure with the same timestamp as a stack rollback caused that rollback, so it must not count
+        // against it.
         let from = revision.created_at + u64::from(revision.restores.is_some());
         let of_this = in_trouble_since(rollout).is_some_and(|since| since >= from);
         if let Some(why @ Reason::TooManyFailures { .. }) = rollout.reason.as_ref().filter(|_| of_this) {
@@ -106,7 +111,7 @@ fn judge_one(
     }
     let last = given_up(&scope);
     if let Some(last) = last.filter(|last| last.status.state != TaskState::Complete) {
-        // One that was given up before is as the deployment found it.
+        // A slot that exhausted its restarts before the deployment does not fail the deployment.
         return if last.status.since < revision.created_at {
             Verdict::Converged
         } else {
@@ -135,7 +140,7 @@ fn judge_one(
     good_or_going(found.is_all_that_lacks())
 }
 
-/// The operator who rolled the service back from the content that the stack's revision gave it.
+/// Returns the operator who rolled the service back from the template in the stack revision, if any.
 fn rolled_back_by<'s>(state: &'s State, revision: &StackRevision, service: &Service) -> Option<&'s str> {
     service
         .rollout
@@ -151,7 +156,8 @@ fn rolled_back_by<'s>(state: &'s State, revision: &StackRevision, service: &Serv
     }
 }
 
-/// Whether each slot ended well and gets no other task, or has run for as long as updates are watched.
+/// Returns whether every slot has either completed without a restart, or is healthy and past the monitoring
+/// period.
 fn is_done_or_watched(scope: &Scope<'_>, now: Timestamp) -> bool {
     let settings = &scope.service.settings;
     let fits = |task: &Task| {
@@ -171,7 +177,7 @@ const fn good_or_going(good: bool) -> Verdict {
     if good { Verdict::Converged } else { Verdict::Going }
 }
 
-/// Since when a rollout waits for an operator, or leads back.
+/// Returns the time when a rollout was paused or started to roll back.
 fn in_trouble_since(rollout: &Rollout) -> Option<Timestamp> {
     match (rollout.state, rollout.direction) {
         (RolloutState::Paused, _) => rollout.ended_at.or(Some(rollout.started_at)),
@@ -180,7 +186,8 @@ fn in_trouble_since(rollout: &Rollout) -> Option<Timestamp> {
     }
 }
 
-/// What a deployment found in trouble and did not change: it has not failed for that, and nobody waits for it.
+/// Detects problems that predate a deployment, in a service that the deployment did not change. They neither
+/// fail nor delay the deployment.
 struct Found<'f, 'a> {
     scope: &'f Scope<'a>,
     revision: &'f StackRevision,
@@ -192,7 +199,7 @@ impl Found<'_, '_> {
         made_at < self.revision.created_at && since < self.revision.created_at
     }
 
-    /// Whether the service waits for another one that does not come without an operator.
+    /// Returns whether the unchanged service waits for a dependency that cannot be met without an operator.
     fn waits_in_vain(&self) -> bool {
         let waits = depends::reason(self.scope.state, self.scope.service);
         let in_vain = matches!(
@@ -209,7 +216,8 @@ impl Found<'_, '_> {
         crash_loop::of(slot).is_some_and(|crashes| self.is_older(crashes.since))
     }
 
-    /// Whether a task was already pending, in a crash loop or on a node that is down when the deploy began.
+    /// Returns whether a task was already pending, in a crash loop or on a lost node when the deployment
+    /// began.
     fn is_ill(&self, task: &Task) -> bool {
         let slot = self.scope.state.slot(task.plan.service, task.plan.slot);
         let lost = lost_since(self.scope.state, task).filter(|_| task.plan.desired.wants_to_run());
@@ -218,7 +226,7 @@ impl Found<'_, '_> {
             || (comes(task) && self.is_older(task.meta.created_at))
     }
 
-    /// Whether some slot is ill, and all others are as asked for.
+    /// Returns whether at least one slot has a pre-existing problem and all other slots are healthy.
     fn is_all_that_lacks(&self) -> bool {
         let mut tasks = self.scope.state.tasks_of_service(self.scope.service.id);
         let fits = |task: &Task| self.is_ill(task) || is_so(self.scope, task, Condition::Healthy);
@@ -226,12 +234,13 @@ impl Found<'_, '_> {
     }
 }
 
-/// Whether a task is still to run.
+/// Returns whether a task has neither started running nor ended.
 fn comes(task: &Task) -> bool {
     is_open(task) && task.status.running_since.is_none()
 }
 
-/// Why a service gets nowhere, where one of its slots tried in vain for as long as an update might take.
+/// Returns the reason why a service is stuck, if a slot has been crashing or not running for longer than the
+/// progress deadline.
 fn stuck(found: &Found<'_, '_>, now: Timestamp) -> Option<Reason> {
     let scope = found.scope;
     let (state, service) = (scope.state, scope.service);

@@ -1,4 +1,4 @@
-//! What counts against a deployment, and what it found as it is.
+//! Tests that a deployment fails only for problems that it could have caused.
 
 use shoal_proto::id::{RevisionId, ServiceId};
 use shoal_proto::object::Meta;
@@ -16,7 +16,7 @@ const MINUTE_MS: u64 = 60_000;
 
 type Made = (ServiceId, RevisionId);
 
-/// A deployment of now with these services.
+/// Returns a stack revision with these services, created at the fixture's current time.
 fn deployment(fixture: &Fixture, services: &[Made]) -> StackRevision {
     StackRevision {
         number: 2,
@@ -31,7 +31,8 @@ fn deployment(fixture: &Fixture, services: &[Made]) -> StackRevision {
     }
 }
 
-/// How it stands some minutes later: `converged`, `going`, or the service that failed.
+/// Returns the status some minutes after the deployment: `converged`, `going`, or the name of the failed
+/// service.
 fn after(fixture: &Fixture, deployed: &StackRevision, minutes: u64) -> String {
     match judge(
         &fixture.state,
@@ -44,7 +45,7 @@ fn after(fixture: &Fixture, deployed: &StackRevision, minutes: u64) -> String {
     }
 }
 
-/// A slot of which tasks have crashed since then.
+/// Puts slot 1 of the service into a crash loop that began at `since`.
 fn crash(fixture: &mut Fixture, service: Made, since: Timestamp) {
     fixture.put(Slot {
         service: service.0,
@@ -69,7 +70,7 @@ fn a_task_that_waited_for_a_place_before_holds_no_deployment_up() {
     fixture.now = fixture.now + MINUTE_MS;
     let deployed = deployment(&fixture, &[db]);
     assert_eq!([0, 60].map(|m| after(&fixture, &deployed, m)), ["converged"; 2]);
-    // One that came with the deployment does.
+    // A pending task that the deployment added does delay it.
     fixture.edit_service(db.0, |db| db.settings.mode = Mode::Replicated { replicas: 2 });
     assert_eq!(after(&fixture, &deployed, 0), "going");
     fixture.task(db, 2, None, TaskState::Pending);

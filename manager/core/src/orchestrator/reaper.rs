@@ -1,5 +1,5 @@
-//! Forgets what is over: ended tasks beyond the history, slots and revisions nobody needs, removed services.
-//! It never forgets a task that may still run somewhere.
+//! Garbage collection: deletes terminal tasks beyond the history limit, unused slots and revisions, and
+//! removed services. A task that may still be running on a cluster node is never deleted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use super::job;
 use super::slot::{is_open, tasks_in};
 use crate::state::ObjectKey;
 
-/// Cleans up one service. `tasks` are all that it has, slot by slot, and `slots` those that are wanted.
+/// Garbage-collects one service. `tasks` must hold all of its tasks, sorted by slot. `slots` holds the
+/// desired slots.
 pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], slots: &BTreeSet<SlotKey>) {
     let state = draft.state;
     let spec = state.cluster_spec();
@@ -37,10 +38,10 @@ pub fn reap(draft: &mut Draft<'_>, service: ServiceId, tasks: &[&Arc<Task>], slo
     }
 }
 
-/// Looks at the tasks that should not run.
+/// Deletes or orphans the stopped tasks of one slot, keeping at most `limit` terminal tasks as history.
 fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
     let mut history = Vec::new();
-    // Fewer than may stay are not counted.
+    // Skip building the history if the slot cannot exceed the limit.
     let may_exceed = tasks.len() > limit;
     for task in tasks {
         let (id, task) = (task.id, draft.tasks.get(&task.id).unwrap_or(task));
@@ -66,7 +67,8 @@ fn reap_slot(draft: &mut Draft<'_>, tasks: &[&Arc<Task>], limit: usize) {
     }
 }
 
-/// A removed service goes when its last task has gone. What the history of its stack names stays: it may come back.
+/// Deletes a removed service once its last task is deleted. Revisions in its stack's history are kept for a
+/// rollback.
 fn bury(draft: &mut Draft<'_>, service: &Arc<Service>, no_tasks: bool) {
     if !no_tasks {
         return;
@@ -104,7 +106,7 @@ fn reap_revisions(draft: &mut Draft<'_>, service: &Arc<Service>, limit: usize) {
     }
 }
 
-/// Whether nothing of a node is left that should end there first.
+/// Returns whether all of these tasks are terminal.
 #[must_use]
 pub fn is_idle<'t>(mut tasks: impl Iterator<Item = &'t Arc<Task>>) -> bool {
     !tasks.any(|task| is_open(task))

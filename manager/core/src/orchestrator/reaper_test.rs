@@ -1,4 +1,4 @@
-//! What is forgotten of a slot, task by task.
+//! Property test for which tasks of a slot the reaper deletes.
 
 use std::collections::BTreeSet;
 
@@ -47,7 +47,7 @@ proptest! {
                 _ => {}
             }
         }
-        // The newest five stay.
+        // The default history limit keeps the newest five.
         history.truncate(history.len().saturating_sub(5));
         expected.extend(history);
         let mut ids = IdSource::from_seed(1);

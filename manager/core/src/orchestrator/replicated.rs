@@ -1,5 +1,5 @@
-//! Which slots a replicated service has: the lowest free numbers when it grows, the least useful tasks when it
-//! shrinks. Chooses slots; tasks are made and stopped elsewhere.
+//! Computes the desired slots of a replicated service. Scaling up uses the lowest free slot numbers, and
+//! scaling down removes the least useful tasks first. The caller creates and stops the tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use super::scope::Scope;
 use super::slot::Facts;
 use super::{Roster, Surplus};
 
-/// How much a slot is worth keeping: less is better.
+/// The order in which slots are removed on scale-down. Later variants are removed first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Worth {
     Running,
@@ -23,7 +23,7 @@ enum Worth {
     Spent,
 }
 
-/// The slots of a service with so many replicas.
+/// Returns the desired slots of a service with this many replicas.
 #[must_use]
 pub(super) fn roster(
     draft: &Draft<'_>,
@@ -51,7 +51,7 @@ pub(super) fn roster(
     }
 }
 
-/// Slots that have a task, or that must not get another one.
+/// Returns the slots that have an active task or have exhausted their restarts.
 fn filled(draft: &Draft<'_>, scope: &Scope<'_>, slots: &BTreeMap<SlotKey, Facts<'_>>) -> Vec<SlotKey> {
     let policy = &scope.service.settings.restart;
     let spent = |key: SlotKey| {
@@ -65,8 +65,8 @@ fn filled(draft: &Draft<'_>, scope: &Scope<'_>, slots: &BTreeMap<SlotKey, Facts<
     filled.map(|facts| facts.key).collect()
 }
 
-/// Running before not running, few copies on the node before many, low numbers before high: primaries of
-/// stateful services tend to have low ones.
+/// Sorts slots so that those to keep come first: by task state, then by fewest replicas on the same node,
+/// then by lowest number. The primary of a stateful service tends to have a low slot number.
 fn most_worth(scope: &Scope<'_>, slots: &BTreeMap<SlotKey, Facts<'_>>, kept: Vec<SlotKey>) -> Vec<SlotKey> {
     let mut copies: BTreeMap<NodeId, u64> = BTreeMap::new();
     let mut ranked: Vec<(Worth, u64, SlotKey)> = Vec::new();
@@ -92,7 +92,7 @@ fn worth(scope: &Scope<'_>, facts: &Facts<'_>) -> Worth {
         None => Worth::Spent,
         Some(main) if main.plan.node.is_none() => Worth::Unassigned,
         Some(main) if !scope.standing(main).is_fine() => Worth::Lost,
-        // What has begun to go goes first.
+        // Prefer to remove a task that is already draining its connections.
         Some(main) if facts.is_running() && main.plan.leaving.is_some() => Worth::Leaving,
         Some(_) if facts.is_running() => Worth::Running,
         Some(_) => Worth::Assigned,

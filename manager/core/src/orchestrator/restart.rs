@@ -1,5 +1,6 @@
-//! The restart policy as arithmetic: does an end ask for another task, and when may it start.
-//! Attempts live in the slot, so a new leader counts on where the last one stopped.
+//! Applies the restart policy: decides whether an ended task is replaced, and after which delay.
+//!
+//! Attempts are stored in the slot, so the count survives a leader change.
 
 use shoal_proto::id::RevisionId;
 use shoal_proto::reason::Reason;
@@ -9,20 +10,21 @@ use shoal_proto::time::Timestamp;
 
 use super::crash_loop;
 
-/// Whether an end asks for another task.
+/// Whether to replace a task that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// It does.
+    /// Create a replacement.
     Restart,
-    /// It does not, and why.
+    /// Leave the slot empty, for the given reason.
     Refuse(Reason),
 }
 
-/// Judges the end of a task whose attempt, where it counts, is already among the slot's.
+/// Decides whether to replace an ended task. If the exit counts as an attempt, the caller must first record
+/// it in `slot`.
 #[must_use]
 pub fn verdict(policy: &RestartPolicy, slot: Option<&Slot>, ended: &Task, now: Timestamp) -> Verdict {
-    // The policy speaks of what a task does itself. What a host, an Engine or a hand did to it is not held against it: as
-    // after the loss of a node, the service has what was asked for.
+    // The policy covers only exits that the task caused. A task ended by its host, the Engine or an operator
+    // is always replaced, like a task on a lost node.
     if ended.status.fault == Fault::None {
         return Verdict::Restart;
     }
@@ -47,7 +49,8 @@ pub fn verdict(policy: &RestartPolicy, slot: Option<&Slot>, ended: &Task, now: T
     })
 }
 
-/// Ends that count, the one at `at` included: those within the window before it.
+/// Returns the number of attempts in the policy's window that ends at `at`, inclusive. Without a window,
+/// returns the total.
 fn own_ends(policy: &RestartPolicy, slot: &Slot, at: Timestamp) -> u64 {
     if policy.window_ms == 0 {
         return slot.attempts_total;
@@ -58,7 +61,7 @@ fn own_ends(policy: &RestartPolicy, slot: &Slot, at: Timestamp) -> u64 {
         .count() as u64
 }
 
-/// Notes an end that was the task's own doing. Another revision begins at zero.
+/// Records an exit that the task itself caused. The count restarts when the revision changes.
 pub fn record(slot: &mut Slot, revision: RevisionId, at: Timestamp) {
     if slot.revision != revision {
         forget(slot, revision);
@@ -70,7 +73,7 @@ pub fn record(slot: &mut Slot, revision: RevisionId, at: Timestamp) {
     slot.attempts_total += 1;
 }
 
-/// Begins at zero for a revision.
+/// Resets the slot's restart history and associates the slot with `revision`.
 pub fn forget(slot: &mut Slot, revision: RevisionId) {
     slot.revision = revision;
     slot.attempts.clear();
@@ -79,12 +82,13 @@ pub fn forget(slot: &mut Slot, revision: RevisionId) {
     slot.crashes = None;
 }
 
-/// Whether the slot stays empty under the policy as it is now.
+/// Returns whether the slot must stay empty under the current policy.
 #[must_use]
 pub fn is_spent(policy: &RestartPolicy, slot: &Slot) -> bool {
     match &slot.spent {
         None => false,
-        // Those that were made when it was given up: with a window not all that there ever were.
+        // Compare with the attempts counted at exhaustion. With a window, these can be fewer than
+        // `attempts_total`.
         Some(Reason::AttemptsExhausted { attempts, .. }) => {
             policy.max_attempts > 0 && *attempts >= policy.max_attempts
         }
@@ -92,7 +96,8 @@ pub fn is_spent(policy: &RestartPolicy, slot: &Slot) -> bool {
     }
 }
 
-/// How long the next task of a slot is held back, as since and duration: none when its delay is over.
+/// Returns the restart delay for the slot's next task, as its start time and its length in milliseconds.
+/// Returns `None` if the delay has passed.
 #[must_use]
 pub fn hold_back(policy: &RestartPolicy, slot: Option<&Slot>, now: Timestamp) -> Option<(Timestamp, u64)> {
     let slot = slot?;
@@ -100,14 +105,14 @@ pub fn hold_back(policy: &RestartPolicy, slot: Option<&Slot>, now: Timestamp) ->
     (last + delay_ms > now).then_some((last, delay_ms))
 }
 
-/// Until when a task is held back, while it is.
+/// Returns the end of the task's restart delay, if it is still in the future.
 #[must_use]
 pub fn held_until(task: &Task, now: Timestamp) -> Option<Timestamp> {
     let (since, delay_ms) = task.plan.start_after()?;
     Some(since + delay_ms).filter(|until| *until > now)
 }
 
-/// Why a task ended, in the best words there are.
+/// Returns the task's reported reason for ending, or one built from its exit code and message.
 #[must_use]
 pub fn end_reason(task: &Task) -> Reason {
     let told = task.status.reason.as_deref().cloned();

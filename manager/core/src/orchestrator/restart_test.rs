@@ -1,4 +1,4 @@
-//! The restart policy by itself.
+//! Unit tests for the restart policy.
 
 use shoal_proto::id::{RevisionId, ServiceId, TaskId};
 use shoal_proto::object::Meta;
@@ -107,7 +107,7 @@ fn attempts_outside_the_window_do_not_count() {
 #[test]
 fn a_slot_that_was_given_up_stays_so_while_the_policy_allows_no_more_than_was_tried() {
     let mut slot = slot();
-    // Ends of long ago are outside the window.
+    // Most of these attempts are outside the window.
     slot.attempts_total = 50;
     slot.spent = Some(Reason::AttemptsExhausted {
         attempts: 2,

@@ -1,5 +1,7 @@
-//! All nodes with what is on them, for decisions that depend on whether a task would find a place, and what slots count
-//! on there since. The leader lends what it keeps of them; nobody is given a node here.
+//! Gives the orchestrator access to node capacity, so that it can predict whether a task would be placed.
+//!
+//! The leader moves its node cache into the draft and takes it back before scheduling. Reservations made in
+//! between are tentative and assign no task to a node.
 
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::Meta;
@@ -10,17 +12,18 @@ use crate::scheduler::Nodes;
 use crate::scheduler::node_view::Demand;
 
 impl Draft<'_> {
-    /// All nodes, as they were before the step but for what was claimed. Counted here where nobody lent them.
+    /// Returns the nodes as they were before the step, plus tentative reservations. Builds them from the
+    /// state if no cache was attached.
     pub(crate) fn nodes(&self) -> &Nodes {
         self.nodes.get_or_init(|| Nodes::of(self.state))
     }
 
-    /// From who has counted them already, until they are given back.
+    /// Attaches an existing node cache to the draft, until `give_back` is called.
     pub(crate) fn lend(&mut self, nodes: Nodes) {
         self.nodes = nodes.into();
     }
 
-    /// Gives back what was lent, as it was.
+    /// Detaches and returns the node cache, with all tentative reservations undone.
     pub(crate) fn give_back(&mut self) -> Nodes {
         let mut nodes = self.nodes.take().unwrap_or_default();
         let claimed = std::mem::take(&mut self.claimed).into_iter().collect();
@@ -28,7 +31,8 @@ impl Draft<'_> {
         nodes
     }
 
-    /// Counts a task that is yet to be made on a node: no other slot is to hope for the same room.
+    /// Tentatively reserves capacity on a node for a task that does not exist yet, so that no other slot
+    /// counts on the same capacity.
     pub(super) fn claim(&mut self, node: NodeId, plan: TaskPlan, demand: &Demand) {
         let task = Task {
             id: TaskId::new(self.now, self.claimed.len() as u128),

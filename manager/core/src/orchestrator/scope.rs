@@ -1,5 +1,5 @@
-//! What the slots of one service are judged by: its settings, the wanted revision, and where its tasks stand.
-//! Reads only.
+//! Read-only context for reconciling one service: its settings, its desired revision, and checks of its tasks
+//! against their nodes.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -18,35 +18,35 @@ use crate::scheduler::filter::{Request, availability};
 use crate::scheduler::{generic, volumes};
 use crate::state::State;
 
-/// One service as a step sees it.
+/// A service and its desired revision, with caches that last for one step.
 #[derive(Debug)]
 pub struct Scope<'a> {
     /// The state before the step.
     pub state: &'a State,
-    /// The service.
+    /// The service being reconciled.
     pub service: &'a Arc<Service>,
-    /// The revision its tasks should have.
+    /// The revision that the service's tasks should run.
     pub wanted: &'a Arc<Revision>,
     requests: RefCell<BTreeMap<RevisionId, Option<Arc<Request<'a>>>>>,
-    /// Whether tasks of a revision differ from what is wanted in their placement alone.
+    /// Cache of whether each revision differs from the desired one only in its placement.
     akin: RefCell<BTreeMap<RevisionId, bool>>,
 }
 
-/// How a task stands with its node.
+/// Whether a task can remain on its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
-    /// It has none yet, or all is well.
+    /// The task can remain, or has no node yet.
     Fine,
-    /// The node is down: nobody knows what the task does.
+    /// The node is down, so the task's state is unknown.
     Lost(Reason),
-    /// The node lives and the task should leave it.
+    /// The node is up, but is drained or no longer suitable.
     Leaving(Reason),
-    /// The node is gone for good.
+    /// The node was removed from the cluster.
     Gone(Reason),
 }
 
 impl Standing {
-    /// Whether the task may stay.
+    /// Returns whether the task can remain on its node.
     #[must_use]
     pub fn is_fine(&self) -> bool {
         *self == Self::Fine
@@ -54,7 +54,7 @@ impl Standing {
 }
 
 impl<'a> Scope<'a> {
-    /// The service with its wanted revision; none when the state lacks either.
+    /// Creates the context for a service. Returns `None` if its desired revision is missing from the state.
     #[must_use]
     pub fn of(state: &'a State, service: &'a Arc<Service>) -> Option<Self> {
         let wanted = state.revision(service.revision)?;
@@ -67,13 +67,15 @@ impl<'a> Scope<'a> {
         })
     }
 
-    /// Whether a task has the wanted content, under whatever number, or one that is as good where it is.
+    /// Returns whether a task is up to date. It must have the desired template, under any revision number, or
+    /// an equivalent template for its node.
     #[must_use]
     pub fn is_current(&self, task: &Task) -> bool {
         self.is_content_wanted(task.plan.revision) || self.is_as_good(task)
     }
 
-    /// Whether a task of another content may stay: only the placement differs, and its node meets the wanted one.
+    /// Returns whether the task's template differs from the desired one only in placement, and its node
+    /// satisfies the desired placement.
     fn is_as_good(&self, task: &Task) -> bool {
         let node = task.plan.node.and_then(|node| self.state.node(node));
         let Some(node) = node.filter(|_| self.is_akin(task.plan.revision)) else {
@@ -93,7 +95,7 @@ impl<'a> Scope<'a> {
         })
     }
 
-    /// Whether a revision has the wanted content.
+    /// Returns whether a revision has the same template as the desired revision.
     #[must_use]
     pub fn is_content_wanted(&self, revision: RevisionId) -> bool {
         revision == self.wanted.id
@@ -103,13 +105,13 @@ impl<'a> Scope<'a> {
                 .is_some_and(|found| found.digest == self.wanted.digest)
     }
 
-    /// Whether the service has one task per node.
+    /// Returns whether the service has one task per node.
     #[must_use]
     pub fn is_global(&self) -> bool {
         matches!(self.service.settings.mode, Mode::Global | Mode::GlobalJob)
     }
 
-    /// The rollout, while it replaces slots.
+    /// Returns the service's rollout if it is running.
     #[must_use]
     pub fn rolling(&self) -> Option<&'a Rollout> {
         self.service
@@ -118,7 +120,7 @@ impl<'a> Scope<'a> {
             .filter(|rollout| rollout.state == RolloutState::Running)
     }
 
-    /// Whether the rollout waits for the operator.
+    /// Returns whether the service's rollout is paused.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         self.service
@@ -127,13 +129,13 @@ impl<'a> Scope<'a> {
             .is_some_and(|rollout| rollout.state == RolloutState::Paused)
     }
 
-    /// The rules of the rollout under way, or of the next.
+    /// Returns the update or rollback policy, according to the direction of the latest rollout.
     #[must_use]
     pub fn policy(&self) -> &'a UpdatePolicy {
         policy_of(self.service)
     }
 
-    /// What tasks of a revision ask of a node.
+    /// Returns the placement requirements of a revision, or `None` if the revision does not exist.
     #[must_use]
     pub fn request(&self, revision: RevisionId) -> Option<Arc<Request<'a>>> {
         let state = self.state;
@@ -149,7 +151,8 @@ impl<'a> Scope<'a> {
         request.clone()
     }
 
-    /// The first volume that keeps a task on its node, where one does: until the data is given up.
+    /// Returns the first local volume that pins a task to its node. The pin holds until an operator abandons
+    /// the data.
     #[must_use]
     pub fn bound_by(&self, task: &Task) -> Option<&'a str> {
         let slot = self.state.slot(task.plan.service, task.plan.slot)?;
@@ -160,7 +163,8 @@ impl<'a> Scope<'a> {
             .filter(|_| task.plan.node == Some(home))
     }
 
-    /// How a task stands with its node. A global task waits for its node: nothing else could take its place.
+    /// Checks whether a task can remain on its node. A global task remains on a lost node, because no other
+    /// node could replace it.
     #[must_use]
     pub fn standing(&self, task: &Task) -> Standing {
         let Some(id) = task.plan.node else {
@@ -182,7 +186,7 @@ impl<'a> Scope<'a> {
         let unmet = self
             .request(task.plan.revision)
             .and_then(|request| request.constraint(node))
-            // Takes longest, and seldom matters.
+            // Checked last, because it is slow and rarely changes the result.
             .filter(|_| !self.is_as_good(task))
             .or_else(|| generic::vanished(node, &task.plan.given))
             .or_else(|| self.request(task.plan.revision)?.agent_level(node));
@@ -192,11 +196,12 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Where an operator asked a task to move that is well where it is; none when it cannot go there any more.
+    /// Returns the node to which a rebalance moves the task. Returns `None` if there is no move, or if the
+    /// target is no longer available or suitable.
     #[must_use]
     pub fn goal(&self, task: &Task) -> Option<NodeId> {
         let to = task.plan.moves_to.filter(|to| task.plan.node != Some(*to))?;
-        // Its successor is made of what is wanted now.
+        // The replacement of an up-to-date task uses the desired revision.
         let revision = if self.is_current(task) {
             self.wanted.id
         } else {
@@ -207,7 +212,7 @@ impl<'a> Scope<'a> {
         obstacle.is_none().then_some(to)
     }
 
-    /// Why a task that its data binds stays where it is although it should not.
+    /// Returns the reason why a task that should leave its node cannot, given that `volume` pins it there.
     #[must_use]
     pub fn bound_reason(&self, task: &Task, volume: &str) -> Option<Reason> {
         let id = task.plan.node?;
@@ -230,7 +235,8 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// The rules of a service's rollout under way, or of the next.
+/// Returns the rollback policy if the service's latest rollout is a rollback, and the update policy
+/// otherwise.
 #[must_use]
 pub fn policy_of(service: &Service) -> &UpdatePolicy {
     match service.rollout.as_ref().map(|rollout| rollout.direction) {

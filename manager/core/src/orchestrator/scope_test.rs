@@ -1,4 +1,4 @@
-//! How a task stands with its node, as the plainest reader of the rules would tell.
+//! Property test of `Scope::standing` against a simple model of the placement rules.
 
 use proptest::prelude::*;
 use shoal_proto::service::{Mode, TaskTemplate};
@@ -7,7 +7,7 @@ use shoal_proto::task::TaskState;
 use super::Scope;
 use crate::fixture::Fixture;
 
-/// A content that may be in one zone, or anywhere.
+/// Returns a template that is constrained to one zone, or unconstrained.
 fn content(image: u8, zone: Option<u8>) -> TaskTemplate {
     let mut template = TaskTemplate::default();
     template.container.image = format!("web:{image}");

@@ -1,5 +1,5 @@
-//! The tasks of one slot sorted by their part in it: the one that fills it, the one about to, and the rest.
-//! Reads only; what to do about them is decided in `act`.
+//! Classifies the tasks of a slot as the main task, its replacement, or surplus. Read-only: the `act` module
+//! decides how to change them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,34 +13,35 @@ use super::scope::Scope;
 use super::traffic::answers;
 use crate::state::State;
 
-/// How long a replacement waits for its predecessor to stop, beyond the time that one may take. Swarm's number.
+/// Time that a replacement waits for its predecessor to stop, in addition to the stop grace period. Same as
+/// in Swarm.
 pub const STOP_WAIT_MS: u64 = 60_000;
 
-/// Swarm's grace where the service names none.
+/// Default stop grace period. Same as in Swarm.
 pub const STOP_GRACE_MS: u64 = 10_000;
 
-/// One slot and its tasks.
+/// The tasks of one slot, classified by role.
 #[derive(Debug)]
 pub struct Facts<'a> {
-    /// Which slot.
+    /// The slot's number or node.
     pub key: SlotKey,
-    /// The task that fills it.
+    /// The active task that fills the slot.
     pub main: Option<&'a Arc<Task>>,
-    /// The task that is to take its place, while both are wanted.
+    /// The replacement for `main`, while both are active.
     pub next: Option<&'a Arc<Task>>,
-    /// Wanted tasks that are one too many.
+    /// Active tasks other than `main` and `next`.
     pub extra: Vec<&'a Arc<Task>>,
     /// All tasks of the slot, oldest first.
     pub all: Vec<&'a Arc<Task>>,
 }
 
-/// All tasks of a service, slot by slot, and the oldest of each first.
+/// Returns all tasks of a service, sorted by slot and then oldest first.
 #[must_use]
 pub fn tasks_by_slot(state: &State, service: ServiceId) -> Vec<&Arc<Task>> {
     state.tasks_of_service(service).collect()
 }
 
-/// Those of one slot, of tasks in that order.
+/// Returns the tasks of one slot. `tasks` must be sorted by slot.
 #[must_use]
 pub fn tasks_in<'t, 'a>(tasks: &'t [&'a Arc<Task>], slot: SlotKey) -> &'t [&'a Arc<Task>] {
     let first = tasks.partition_point(|task| task.plan.slot < slot);
@@ -48,7 +49,8 @@ pub fn tasks_in<'t, 'a>(tasks: &'t [&'a Arc<Task>], slot: SlotKey) -> &'t [&'a A
     &tasks[first..end]
 }
 
-/// All slots of a service that have tasks, or that remember why they get none. Its tasks come slot by slot.
+/// Classifies `tasks`, which must be sorted by slot. The result also includes exhausted slots that have no
+/// tasks.
 #[must_use]
 pub fn slots_of<'a>(scope: &Scope<'a>, tasks: &[&'a Arc<Task>]) -> BTreeMap<SlotKey, Facts<'a>> {
     let mut slots = BTreeMap::new();
@@ -69,7 +71,7 @@ impl<'a> Facts<'a> {
         let mut live = live.filter(|task| task.plan.desired.wants_to_run());
         let (main, second) = (live.next(), live.next());
         if second.is_none() {
-            // As in most slots: there is nothing to choose.
+            // Fast path: most slots have at most one active task.
             return Self {
                 main,
                 all,
@@ -110,7 +112,7 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// A slot without tasks.
+    /// Creates a slot without tasks.
     #[must_use]
     pub fn empty(key: SlotKey) -> Self {
         Self {
@@ -122,14 +124,14 @@ impl<'a> Facts<'a> {
         }
     }
 
-    /// Whether a task works in it.
+    /// Returns whether the main task is running.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.main
             .is_some_and(|task| task.status.state == TaskState::Running)
     }
 
-    /// The newest task that was told to stop and has not yet.
+    /// Returns the newest task that should stop but is not terminal yet.
     #[must_use]
     pub fn leaving(&self) -> Option<&'a Arc<Task>> {
         let stopping = |task: &&&Arc<Task>| !task.plan.desired.wants_to_run() && is_open(task);
@@ -137,21 +139,23 @@ impl<'a> Facts<'a> {
     }
 }
 
-/// Whether a task has not ended.
+/// Returns whether a task is in a non-terminal state.
 #[must_use]
 pub fn is_open(task: &Task) -> bool {
     !task.status.state.is_terminal()
 }
 
-/// The task that has to end before this one may run.
+/// Returns the predecessor that must stop before `task` may start.
 #[must_use]
 pub fn in_the_way<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d Task> {
     let (before, _) = task.plan.replaces()?;
     still_there(draft, before, task.plan.inherits)
 }
 
-/// What has yet to end of a task that is replaced: that one or, where it never ran, what it had replaced. One whose place
-/// is inherited is waited for by the agent, and one on a node that does not answer by nobody.
+/// Returns the first task in the replacement chain of `replaced` that has yet to stop.
+///
+/// The search continues only past tasks that never ran. It skips tasks on lost nodes, and the task
+/// `inherits`, because the agent itself waits for a task with an inherited reservation.
 #[must_use]
 pub fn still_there<'d>(draft: &'d Draft<'_>, replaced: TaskId, inherits: Option<TaskId>) -> Option<&'d Task> {
     let mut before = draft.task(replaced)?;
@@ -167,7 +171,7 @@ pub fn still_there<'d>(draft: &'d Draft<'_>, replaced: TaskId, inherits: Option<
     }
 }
 
-/// How long the end of a task is waited for before its replacement starts without it.
+/// Returns how long a replacement waits for `task` to stop before it starts anyway.
 #[must_use]
 pub fn stop_limit_ms(state: &State, task: &Task) -> u64 {
     let grace = state

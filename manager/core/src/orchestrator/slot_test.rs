@@ -1,4 +1,4 @@
-//! Which part each task of a slot has.
+//! Property test for the classification of a slot's tasks.
 
 use proptest::prelude::*;
 use shoal_proto::id::TaskId;
@@ -20,7 +20,8 @@ const STATES: [TaskState; 4] = [
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Of those that should run, the furthest fills the slot, and the newest that is to take another's place comes next.
+    /// Among the active tasks, the most advanced is the main task and the newest replacement is the next
+    /// task.
     #[test]
     fn every_task_has_its_part_however_many_there_are(
         tasks in prop::collection::vec((any::<bool>(), 0_usize..4, prop::option::of(0_usize..4)), 0..5),

@@ -1,4 +1,4 @@
-//! Whether the new task of a slot may run beside the old one, or only when that has stopped. Looks only.
+//! Decides whether a replacement task may run concurrently with the task that it replaces.
 
 use shoal_proto::container::MountKind;
 use shoal_proto::reason::Reason;
@@ -10,11 +10,12 @@ use super::moves::is_move;
 use super::update::order_of;
 use crate::state::State;
 
-/// Whether a task may run before the one has stopped that it replaces for this reason.
+/// Returns whether `next` may start before its predecessor has stopped. `why` is the reason for the
+/// replacement.
 #[must_use]
 pub fn may_run_beside(state: &State, service: &Service, next: &Task, why: &Reason) -> bool {
-    // A task that shares its predecessor's place cannot run beside it, whatever the order asked for. And work that is
-    // done twice at once is worse than work that is done later.
+    // A task that reuses its predecessor's reservation cannot overlap with it, regardless of the update
+    // order. Job tasks never overlap, because duplicate work is worse than late work.
     if next.plan.inherits.is_some() || service.settings.mode.is_job() {
         return false;
     }
@@ -25,15 +26,15 @@ pub fn may_run_beside(state: &State, service: &Service, next: &Task, why: &Reaso
     !is_move(why) || template.is_some_and(|template| may_overlap(service, template))
 }
 
-/// Whether two tasks of this content may run at once while one leaves its node. A service that stops first in an
-/// update is taken at its word where both would write to the same data.
+/// Returns whether two tasks of this template may run at once during a move. A stop-first update order also
+/// forbids overlap in a move if both tasks could write to the same data.
 #[must_use]
 pub fn may_overlap(service: &Service, template: &TaskTemplate) -> bool {
     order_of(service) == UpdateOrder::StartFirst || !writes_data(template)
 }
 
-/// Whether tasks of this content write to something that outlives them: a volume with a name, or a folder of the
-/// host, which may well be the same one on every node.
+/// Returns whether the template has a writable mount that outlives the task: a named volume or a bind mount.
+/// A bind-mounted directory may be shared between nodes.
 #[must_use]
 pub fn writes_data(template: &TaskTemplate) -> bool {
     let mut mounts = template.container.mounts.iter();
@@ -58,7 +59,7 @@ mod tests {
     use super::may_run_beside;
     use crate::fixture::{Fixture, data};
 
-    /// Whether the task that is made for a drain may run beside the one that it replaces.
+    /// Returns whether the replacement for a task on a drained node may overlap with that task.
     fn surges(order: UpdateOrder, change: impl FnOnce(&mut TaskTemplate)) -> bool {
         let mut fixture = Fixture::new();
         let (from, to) = (fixture.node(), fixture.node());
@@ -75,7 +76,7 @@ mod tests {
         may_run_beside(&fixture.state, service, &fixture.read(next), &why)
     }
 
-    /// Data of a driver that brings it to every node.
+    /// Mounts a volume that its driver makes available on every node.
     fn shared(template: &mut TaskTemplate) {
         let mut mount = data("data");
         if let MountKind::Volume { driver, .. } = &mut mount.kind {

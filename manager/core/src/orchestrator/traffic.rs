@@ -1,6 +1,13 @@
-//! How a task goes out of traffic before it is stopped: it is marked as leaving, everybody who could send to it says
-//! that they know, what is under way gets a while to end, and only then is it told to stop. Decides that much and no
-//! more: which tasks go is decided elsewhere.
+//! Connection draining: takes a task out of load balancing before it is stopped.
+//!
+//! 1. The task is marked as draining, which removes it from the nodes' network views.
+//! 2. The leader waits until every node that could send traffic to the task has acknowledged the change, or
+//!    until the ack timeout expires.
+//! 3. Open connections get the service's drain period to finish.
+//! 4. The task is stopped.
+//!
+//! The last task of a service that accepts connections is not drained. Other modules decide which tasks to
+//! stop.
 
 use std::collections::BTreeSet;
 
@@ -17,25 +24,25 @@ use crate::dispatcher::seen::Seen;
 use crate::dispatcher::view::{takes_connections, would_take_connections};
 use crate::state::State;
 
-/// Nodes that are remembered by name as not waited for.
+/// Maximum number of unacknowledged nodes that are recorded on a task.
 pub const UNHEARD_MAX: usize = 100;
 
-/// What stands between a task and its stop.
+/// The next action in draining a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Way {
-    /// Nothing: it may be told to stop.
+    /// The task may be stopped now.
     Clear,
-    /// It is to be marked as leaving.
+    /// Mark the task as draining.
     Mark,
-    /// Some who could send to it have not said that they know; they are waited for until then at most.
+    /// Wait for acknowledgements, at most until the given time.
     Unheard(Timestamp),
-    /// All have said so, but for these, which were waited for long enough.
+    /// Start the drain period. All nodes have acknowledged, except the listed ones, which timed out.
     Quiet(Vec<NodeId>),
-    /// What is under way has until then.
+    /// Let open connections finish until the given time.
     Drains(Timestamp),
 }
 
-/// What stands between a task that should stop and its stop, as far as traffic goes.
+/// Returns the next action in draining a task that should stop.
 #[must_use]
 pub fn way_out(draft: &Draft<'_>, task: &Task) -> Way {
     let state = draft.state;
@@ -67,7 +74,7 @@ pub fn way_out(draft: &Draft<'_>, task: &Task) -> Way {
     if quiet_since + drain_ms > draft.now {
         return Way::Drains(quiet_since + drain_ms);
     }
-    // One that was away, and has come back with what it knew before.
+    // A node may have reconnected with an outdated view during the drain period. Wait for it too.
     unheard.retain(|node| !leaving.unheard.contains(node));
     if unheard.is_empty() || until <= draft.now {
         Way::Clear
@@ -76,14 +83,16 @@ pub fn way_out(draft: &Draft<'_>, task: &Task) -> Way {
     }
 }
 
-/// Whether everybody who could send to a task that is marked as leaving has said that they know.
+/// Returns whether every node that could send traffic to a draining task has acknowledged the drain.
 #[must_use]
 pub fn is_known(state: &State, seen: &Seen, task: &Task) -> bool {
     unheard(state, Some(seen), task).is_empty()
 }
 
-/// Ready nodes that could send to a task: all of them where its service publishes ports, else those with a task on a
-/// network of it, and where containers may join by hand those with a part of it.
+/// Returns the ready nodes that could send traffic to a task.
+///
+/// If the service publishes ingress ports, these are all ready nodes. Otherwise they are the nodes with a
+/// task on one of the task's networks, plus the nodes with an address block of an attachable network.
 #[must_use]
 pub fn senders(state: &State, task: &Task) -> BTreeSet<NodeId> {
     let publishes =
@@ -115,15 +124,16 @@ fn has_senders(state: &State, task: &Task) -> bool {
     !senders(state, task).is_empty()
 }
 
-/// Whether the node of a task can be asked about it.
+/// Returns whether a task is on a node that exists and is not lost.
 pub(super) fn answers(state: &State, task: &Task) -> bool {
     let node = task.plan.node.and_then(|node| state.node(node));
     node.is_some_and(|node| !is_lost(node))
 }
 
-/// The last that gets connections keeps them until it stops: refusing them earlier would help nobody.
+/// Returns whether another task of the service can take the connections. If not, draining would only extend
+/// the outage.
 fn another_takes_over(draft: &Draft<'_>, task: &Task) -> bool {
-    // One that is marked, and that nobody has asked to go in this step, may get connections again at its end.
+    // A draining task that this step has not tried to stop may be returned to service at the end of the step.
     let stays = |other: &Task| would_take_connections(other) && !draft.leaves.contains(&other.id);
     let others = draft.state.tasks_of_service(task.plan.service);
     others
@@ -132,7 +142,8 @@ fn another_takes_over(draft: &Draft<'_>, task: &Task) -> bool {
         .any(|other| stays(other) && answers(draft.state, other))
 }
 
-/// Who has not said that they know of the mark; it is known from its entry in the log on.
+/// Returns the senders that have not acknowledged the log entry with the drain mark. If the mark is not
+/// committed yet, these are all senders.
 fn unheard(state: &State, seen: Option<&Seen>, task: &Task) -> Vec<NodeId> {
     let marked = state.task(task.id).filter(|stored| stored.plan.leaving.is_some());
     let senders = senders(state, task);
@@ -146,7 +157,7 @@ fn unheard(state: &State, seen: Option<&Seen>, task: &Task) -> Vec<NodeId> {
 }
 
 impl Draft<'_> {
-    /// Takes a task out of traffic as far as it is not; whether it may be told to stop now.
+    /// Advances the drain of a task, and returns whether the task may be stopped now.
     pub(super) fn may_stop(&mut self, id: TaskId) -> bool {
         let Some(task) = self.task(id) else {
             return true;
@@ -182,7 +193,8 @@ impl Draft<'_> {
         false
     }
 
-    /// A task that nobody asks to stop any more gets connections again.
+    /// Cancels the drain of a task that this step has not tried to stop, so that it receives connections
+    /// again.
     pub(super) fn stay(&mut self, id: TaskId) {
         let leaves = self.task(id).is_some_and(|task| task.plan.leaving.is_some());
         let asked = self.leaves.contains(&id);

@@ -1,5 +1,20 @@
-//! Rolling updates: which slots may be replaced now, and where the rollout stands. Everything is told from
-//! stored tasks, slots and the rollout itself, so a new leader goes on where the last one was.
+//! Rolling updates and rollbacks. Decides which slots may be replaced in this step and maintains the rollout
+//! status.
+//!
+//! Each step recomputes the rollout's progress from the stored tasks, slots and rollout, so a new leader
+//! continues where the old one stopped. Unless the rollout is paused or waits for a dependency, `plan` does
+//! the following:
+//!
+//! 1. It classifies the slots as outdated, in progress or failed. A slot is in progress from the creation of
+//!    its new task until that task runs and the old one has stopped. It has failed if the new task exited
+//!    before the end of the monitoring period, or missed the progress deadline.
+//! 2. If the share of failed slots exceeds the policy's ratio, it applies the failure action: pause, continue
+//!    or roll back.
+//! 3. It selects the next outdated slots, subject to the parallelism, the delay between batches and any
+//!    required approval.
+//! 4. It completes the rollout once no slot is left and the newest task has passed the monitoring period.
+//!
+//! This module only selects slots. The `act` module replaces their tasks.
 
 mod approval;
 mod deadline;
@@ -27,20 +42,20 @@ use super::slot::{Facts, is_open, stop_limit_ms};
 use crate::scheduler::filter::{Request, availability};
 use crate::state::State;
 
-/// What the rollout lets the slots of a service do in this step.
+/// The actions that the rollout allows in this step.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// Slots whose replacement may begin now.
+    /// Slots to start replacing now.
     pub begin: BTreeSet<SlotKey>,
-    /// Outdated slots whose turn comes later.
+    /// Outdated slots that wait for a later batch.
     pub waits: BTreeSet<SlotKey>,
-    /// Slots whose new task failed in this rollout and that go on by the restart policy.
+    /// Slots in which the new task failed during this rollout. The restart policy retries them.
     pub retry: BTreeSet<SlotKey>,
-    /// Whether the service itself changed so much that its slots are looked at in the next step.
+    /// Whether a failure action changed the service. If so, its slots are reconciled in the next step.
     pub turned: bool,
 }
 
-/// Which task of a slot goes first under the rollout that is under way, or the next.
+/// Returns the update order of the unfinished rollout, or of the next update if there is none.
 #[must_use]
 pub fn order_of(service: &Service) -> UpdateOrder {
     let rollout = service.rollout.as_ref();
@@ -51,8 +66,10 @@ pub fn order_of(service: &Service) -> UpdateOrder {
     }
 }
 
-/// Whether the end of a task counts against the rollout: a task that the rollout answers for, that has the wanted
-/// content, and that failed before it ran or while it was watched.
+/// Returns whether an ended task counts as a failure of the running rollout.
+///
+/// The task must belong to the rollout, be up to date, and have failed through its own fault before it ran or
+/// during the monitoring period.
 #[must_use]
 pub fn counts_as_failure(scope: &Scope<'_>, task: &Task) -> bool {
     let Some(rollout) = scope.rolling() else {
@@ -67,19 +84,20 @@ pub fn counts_as_failure(scope: &Scope<'_>, task: &Task) -> bool {
         None => true,
         Some(since) => monitor_ms > 0 && task.status.since.ms_since(since) <= monitor_ms,
     };
-    // What is to run once, and did, has not failed.
+    // A run-once task that completed has not failed.
     let over = task.status.state == TaskState::Complete
         && scope.service.settings.restart.condition != RestartCondition::Any;
     task.status.fault == Fault::Own && answers && early && !over && scope.is_current(task)
 }
 
-/// Whether a task was there when an operator let the rollout go on: what happened to it before counts no longer, what
-/// happens from then on does, also where the restart policy made it.
+/// Returns whether a task existed when an operator resumed the rollout. Only its failures after the resume
+/// count, even if the restart policy created the task.
 fn was_under_way(rollout: &Rollout, task: &Task) -> bool {
     rollout.resumed_at.is_some_and(|at| task.meta.created_at <= at)
 }
 
-/// Looks at the rollout and says what the slots may do. `slots` are those that are wanted.
+/// Advances the rollout and returns the actions allowed in this step. `slots` must hold only the desired
+/// slots.
 pub fn plan<'a>(draft: &mut Draft<'_>, scope: &Scope<'a>, slots: &BTreeMap<SlotKey, Facts<'a>>) -> Plan {
     let mut plan = Plan::default();
     if scope.is_paused() || depends::holds_rollout(draft, scope) {
@@ -116,35 +134,36 @@ pub fn plan<'a>(draft: &mut Draft<'_>, scope: &Scope<'a>, slots: &BTreeMap<SlotK
     plan
 }
 
-/// Where the slots of a service stand in its rollout.
+/// The rollout progress of a service's slots, computed in each step.
 struct Round<'r, 'a> {
     scope: &'r Scope<'a>,
     slots: &'r BTreeMap<SlotKey, Facts<'a>>,
-    /// Outdated, not begun, in the order of their turns.
+    /// Outdated slots that have not been started, in replacement order.
     dirty: Vec<SlotKey>,
     retry: BTreeSet<SlotKey>,
     in_progress: u64,
-    /// Whether some slot still has to get there without being in anybody's way: its new task waits for a place
-    /// that the old one did not have either, or failed and is tried again beside the old one.
+    /// Whether a slot is unfinished but does not count against the parallelism. For example, its new task is
+    /// pending as the old one was, or it failed and is being retried while the old one runs.
     lagging: bool,
-    /// New tasks that wait for a place, and may get it in this very step.
+    /// Number of pending new tasks, which the scheduler may place in this step.
     may_be_placed: u64,
-    /// When an old task that does not stop is no longer waited for.
+    /// The time at which the rollout stops waiting for an old task to stop.
     look_again: Option<Timestamp>,
     failed: Vec<SlotKey>,
-    /// Those of them whose new task took too long to run.
+    /// The failed slots that missed the progress deadline.
     late: Vec<SlotKey>,
-    /// When the next new task will have taken too long.
+    /// The earliest progress deadline that is still in the future.
     late_at: Option<Timestamp>,
-    /// Whether any slot was replaced in this rollout.
+    /// Whether this rollout has started to replace any slot.
     begun: bool,
-    /// Until when the youngest new task is watched.
+    /// End of the monitoring period of the most recently started new task.
     watched_until: Option<Timestamp>,
-    /// Whether some slot gets back what ran in it, for the new content has no place.
+    /// Whether a slot falls back to its old template because the new one fits on no node.
     returns: bool,
-    /// What the new content asks of a node, among those that count on a place already.
+    /// Placement requirements of the new template, with this step's tentative reservations counted for
+    /// `max_skew`.
     request: Option<Request<'a>>,
-    /// So many nodes, from the first on, take no task of it any more.
+    /// Number of leading nodes, in id order, that are known not to fit the new template. Searches skip them.
     full: usize,
 }
 
@@ -201,7 +220,7 @@ impl<'r, 'a> Round<'r, 'a> {
             return;
         }
         self.may_be_placed += u64::from(fresh.is_some() && waits_alone(self.scope.state, facts));
-        // What took too long holds nothing up but the end of its own old task.
+        // A slot that missed the deadline delays completion only while its old task is still active.
         let alone = fresh.is_some() && waits_alone(self.scope.state, facts);
         self.lagging |= !late && (alone || self.comes_again(facts));
         self.lagging |= (failed && facts.next.is_some()) || self.is_outdated_pair(facts);
@@ -217,7 +236,8 @@ impl<'r, 'a> Round<'r, 'a> {
         }
     }
 
-    /// New tasks are watched from when they run, and so is what was under way when the rollout went on.
+    /// Extends the monitoring period to cover the slot's new tasks, and its tasks that existed when the
+    /// rollout was resumed. The period starts when a task starts running.
     fn watch(&mut self, facts: &Facts<'a>) {
         let (scope, rollout) = (self.scope, self.scope.rolling());
         let watched = |task: &&Arc<Task>| {
@@ -230,10 +250,11 @@ impl<'r, 'a> Round<'r, 'a> {
         self.watched_until = self.watched_until.max(until);
     }
 
-    /// From the making of the new task until it runs and the old one has stopped.
+    /// Returns whether a slot is being replaced: from the creation of the new task until it runs and the old
+    /// task has stopped.
     fn is_in_progress(&self, facts: &Facts<'a>, now: Timestamp) -> bool {
         let scope = self.scope;
-        // A pair that has another reason, such as a drain, is none of the rollout's.
+        // A replacement for another reason, such as a node drain, is not part of the rollout.
         let pair = facts.next.is_some_and(|next| is_replacement(next));
         let mut live = [facts.main, facts.next].into_iter().flatten();
         let comes = live.any(|task| {
@@ -246,7 +267,8 @@ impl<'r, 'a> Round<'r, 'a> {
         comes || self.leaves_until(facts).is_some_and(|until| until > now)
     }
 
-    /// Whether a new task ended, and its successor is still to run: also one whose end does not count.
+    /// Returns whether the slot has an up-to-date task that has yet to start, such as the restart of a new
+    /// task. The earlier exit need not have counted as a failure.
     fn comes_again(&self, facts: &Facts<'a>) -> bool {
         let main = facts.main.filter(|_| facts.next.is_none());
         let stands_in = facts
@@ -258,7 +280,7 @@ impl<'r, 'a> Round<'r, 'a> {
         })
     }
 
-    /// Until when an old task that was told to stop counts as not gone.
+    /// Returns the stop deadline of the slot's old tasks, after which they are treated as stopped.
     fn leaves_until(&self, facts: &Facts<'a>) -> Option<Timestamp> {
         let going = facts.all.iter().filter(|task| {
             let old = task.plan.stop_reason.as_deref() == Some(&Reason::Updated) && is_open(task);
@@ -279,14 +301,15 @@ impl<'r, 'a> Round<'r, 'a> {
         match (facts.main, facts.next) {
             (None, _) => spent_for(false),
             (Some(main), None) => !self.scope.is_current(main) && !spent_for(true) && self.can_replace(main),
-            // What a drain has put beside an outdated task goes when the turn of the slot has come.
+            // An outdated replacement created by a node drain is itself replaced when the slot's turn comes.
             (Some(_), Some(next)) => {
                 self.is_outdated_pair(facts) && !spent_for(true) && next.status.state < TaskState::Running
             }
         }
     }
 
-    /// Whether an outdated task leaves its node for one that is outdated, too, and that the rollout did not make.
+    /// Returns whether an outdated task is being moved to another node, and its replacement is also outdated
+    /// and was not created by the rollout.
     fn is_outdated_pair(&self, facts: &Facts<'a>) -> bool {
         let pair = facts.main.zip(facts.next);
         pair.is_some_and(|(main, next)| {
@@ -294,7 +317,8 @@ impl<'r, 'a> Round<'r, 'a> {
         })
     }
 
-    /// A task that must stay on its node is replaced when the node can take one.
+    /// Returns whether a task can be replaced now. A global or volume-pinned task can only be replaced while
+    /// its node is available.
     fn can_replace(&self, task: &Task) -> bool {
         let node = task.plan.node.and_then(|node| self.scope.state.node(node));
         let Some(node) = node else {
@@ -310,12 +334,12 @@ impl<'r, 'a> Round<'r, 'a> {
             .is_some_and(|node| self.scope.state.node(node).is_none_or(|node| is_lost(node)))
     }
 
-    /// Slots that may begin now: with a delay a whole batch after the last one is done, without one as many as
-    /// are free.
+    /// Returns the slots to start replacing now. With a delay, a batch starts only after the previous batch
+    /// has finished. Without one, slots start whenever the parallelism allows.
     fn begin(&self, draft: &mut Draft<'_>, rollout: Option<&mut Rollout>) -> BTreeSet<SlotKey> {
         let policy = self.scope.policy();
         if !self.scope.service.waits_for.is_empty() {
-            // Nothing runs yet that could be lost.
+            // The service is still waiting for dependencies, so it has no running task to protect.
             return self.dirty.iter().copied().collect();
         }
         if self.needs_approval(draft) {
@@ -334,7 +358,8 @@ impl<'r, 'a> Round<'r, 'a> {
             return BTreeSet::new();
         }
         if draft.retries_waiting && free <= self.may_be_placed {
-            // Those that wait may come in just now; whoever does not is in nobody's way in the next step.
+            // The scheduler may place the pending tasks in this step, which would use up the parallelism.
+            // Decide in the next step.
             draft.wake_by(draft.now);
             return BTreeSet::new();
         }
@@ -346,7 +371,7 @@ impl<'r, 'a> Round<'r, 'a> {
             .collect()
     }
 
-    /// Whether the delay since the last batch is over.
+    /// Returns whether the delay since the last batch has passed, and updates the rollout's batch timer.
     fn is_batch_due(&self, draft: &mut Draft<'_>, rollout: Option<&mut Rollout>) -> bool {
         let delay_ms = self.scope.policy().delay_ms;
         let rollout = rollout.filter(|rollout| rollout.state == RolloutState::Running);
@@ -366,7 +391,7 @@ impl<'r, 'a> Round<'r, 'a> {
         true
     }
 
-    /// Whether the node of a slot is drained: that does not wait for the delay between batches.
+    /// Returns whether the slot's node is drained. Such a slot does not wait for the delay between batches.
     fn must_leave(&self, key: SlotKey) -> bool {
         let main = self.slots.get(&key).and_then(|facts| facts.main);
         main.is_some_and(|main| {
@@ -378,8 +403,8 @@ impl<'r, 'a> Round<'r, 'a> {
     }
 }
 
-/// Whether all a slot has is a task that waits for a place, and nothing had run in it when the update came. It holds
-/// nothing that another slot could need, and nothing is lost by going on.
+/// Returns whether a slot holds only a pending task and had no running task when the update reached it. Such
+/// a slot holds no resources, so the rollout can proceed without it.
 fn waits_alone(state: &State, facts: &Facts<'_>) -> bool {
     let main = facts
         .main
@@ -391,7 +416,7 @@ fn waits_alone(state: &State, facts: &Facts<'_>) -> bool {
     main.is_some() && !had_run && facts.next.is_none() && facts.leaving().is_none()
 }
 
-/// Whether the restart policy asked for no other task when this one ended: its slot was empty from then on.
+/// Returns whether the restart policy left the slot empty after this task.
 fn was_last(task: &Task) -> bool {
     matches!(
         task.plan.stop_reason.as_deref(),
@@ -399,8 +424,8 @@ fn was_last(task: &Task) -> bool {
     )
 }
 
-/// Whether a task of the wanted content took over from an outdated one on a lost node, because the like of that had no
-/// attempt left.
+/// Returns whether an up-to-date task replaced an outdated task on a lost node. This happens when the
+/// outdated template has no restart attempts left.
 pub(super) fn takes_over(scope: &Scope<'_>, task: &Task) -> bool {
     let lost = match task.plan.replaces() {
         Some((old, Reason::NodeDown(_))) => scope.state.task(old),
@@ -409,7 +434,7 @@ pub(super) fn takes_over(scope: &Scope<'_>, task: &Task) -> bool {
     lost.is_some_and(|old| !scope.is_current(old) && scope.is_current(task))
 }
 
-/// Whether a task was made by an update.
+/// Returns whether a rollout created the task.
 fn is_replacement(task: &Task) -> bool {
     matches!(task.plan.replaces(), Some((_, Reason::Updated)))
 }

@@ -1,5 +1,5 @@
-//! Why no node can take a task: the obstacles of all nodes put together, most frequent first.
-//! Words only; it never changes what is decided.
+//! Explains why no node can run a task, by aggregating the obstacles of all nodes. The result is
+//! informational and never affects placement.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -10,10 +10,10 @@ use shoal_proto::reason::{Obstacle, Reason};
 use super::filter::{Binding, Request};
 use super::node_view::NodeView;
 
-/// Different obstacles kept with a pending task.
+/// Maximum number of distinct obstacles stored on a pending task.
 pub const OBSTACLES_MAX: usize = 16;
 
-/// What stands in the way, over all nodes given. Of a shortage, the smallest is told: the nearest to fitting.
+/// Returns the pending reason for a task, built from the first obstacle on each node in `views`.
 #[must_use]
 pub fn no_suitable_node<'v>(
     request: &Request<'_>,
@@ -25,13 +25,14 @@ pub fn no_suitable_node<'v>(
     Reason::NoSuitableNode(tally(obstacles))
 }
 
-/// Counts obstacles of one kind together.
+/// Counts the obstacles of each kind, most frequent first. For a resource shortage, reports the smallest
+/// missing amount.
 #[must_use]
 pub fn tally(obstacles: impl Iterator<Item = Obstacle>) -> Vec<(Obstacle, u32)> {
     tally_counted(obstacles.map(|obstacle| (obstacle, 1)))
 }
 
-/// As [`tally`], for obstacles that each stand for a number of nodes.
+/// Like [`tally`], for obstacles that each represent a number of nodes.
 pub(super) fn tally_counted(obstacles: impl Iterator<Item = (Obstacle, u32)>) -> Vec<(Obstacle, u32)> {
     let mut kinds: BTreeMap<(u8, String), (Obstacle, u32)> = BTreeMap::new();
     for (obstacle, count) in obstacles {
@@ -80,7 +81,7 @@ fn kind(obstacle: &Obstacle) -> (u8, String) {
     }
 }
 
-/// Of two shortages the smaller one stays.
+/// Merges `other` into `kept`, keeping the smaller shortage.
 fn keep_nearer(kept: &mut Obstacle, other: Obstacle) {
     match (kept, other) {
         (
@@ -96,7 +97,7 @@ fn keep_nearer(kept: &mut Obstacle, other: Obstacle) {
         | (Obstacle::Things { missing: one, .. }, Obstacle::Things { missing: other, .. }) => {
             *one = (*one).min(other);
         }
-        // Several holders: the port is what they share.
+        // If different tasks hold the port on different nodes, report only the port.
         (Obstacle::HostPort { holder: one, .. }, Obstacle::HostPort { holder: other, .. }) => {
             *one = one.filter(|one| Some(*one) == other);
         }

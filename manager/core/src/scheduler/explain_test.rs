@@ -1,4 +1,4 @@
-//! How the obstacles of many nodes are told as few.
+//! Property test for the aggregation of obstacles.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,5 +1,8 @@
-//! The filters: each says what keeps a task from a node, in numbers, or nothing. The first that speaks counts.
-//! They look at one node at a time and never rank.
+//! Placement filters. Each filter checks one node and returns the obstacle that prevents a task from running
+//! there, if any. Filters never rank nodes.
+//!
+//! The first obstacle wins. The order is: availability, constraints, platform, plugins, agent level, volumes,
+//! resources, generic resources, host ports, replicas per node, and skew.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -21,53 +24,53 @@ use super::nodes::Shape;
 use super::skew::Skew;
 use super::succession::Succession;
 
-/// What tasks of one revision ask of a node.
+/// The placement requirements of one revision's tasks.
 #[derive(Debug, Clone)]
 pub struct Request<'a> {
-    /// Whose tasks.
+    /// The service that owns the tasks.
     pub service: ServiceId,
     /// Digest of the template.
     pub content: Digest,
-    /// What they are made of.
+    /// The tasks' template.
     pub template: &'a TaskTemplate,
-    /// What each takes.
+    /// The resources and host ports that each task reserves.
     pub demand: Demand,
     constraints: Vec<(Parsed, &'a str)>,
     plugins: Vec<(&'static str, &'a str)>,
-    /// Only where the tasks must be spread evenly, and the other nodes are known.
+    /// Replica counts for `max_skew`. `None` if the template sets no limit, or before `among` is called.
     skew: Option<Skew>,
-    /// The level that the template needs. It is computed only when a node has an older agent.
+    /// The agent level that the template requires. Computed only when a node has an older agent.
     level: OnceLock<u32>,
 }
 
-/// A constraint, or why its text is none.
+/// A parsed constraint, or its parse error.
 type Parsed = Result<Arc<Constraint>, String>;
 
-/// Where the data of a task's named local volumes binds it to.
+/// The nodes to which a task's named local volumes restrict it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Binding {
-    /// Nowhere yet.
+    /// Any node is allowed.
     #[default]
     Free,
-    /// A node that holds all of these. There may be none.
+    /// Only a node that holds all of these volumes is allowed. There may be no such node.
     To(Vec<Held>),
-    /// No node, while the volume with this name is being moved.
+    /// No node is allowed while the named volume is being moved.
     Moving(String),
 }
 
-/// A volume with data that a task needs.
+/// The location of a volume that a task needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
     /// The volume's name.
     pub volume: String,
-    /// A node that holds it, to be named.
+    /// One of `nodes`, for use in messages.
     pub holder: NodeId,
-    /// All nodes that do.
+    /// The nodes with a copy of the volume that the task may use.
     pub nodes: BTreeSet<NodeId>,
 }
 
 impl<'a> Request<'a> {
-    /// What a task of this template asks for.
+    /// Creates the requirements for a template.
     #[must_use]
     pub fn of(service: ServiceId, content: Digest, template: &'a TaskTemplate) -> Self {
         let mut request = Self::unread(service, content, template);
@@ -75,7 +78,8 @@ impl<'a> Request<'a> {
         request
     }
 
-    /// What tasks of each of these revisions ask for. Many have the same few constraints, which are read once.
+    /// Creates the requirements for each revision. Revisions often share constraints, so each distinct one is
+    /// parsed only once.
     pub(super) fn of_each(revisions: &[&'a Revision]) -> Vec<Self> {
         let unread = |of: &&'a Revision| Self::unread(of.service, of.digest, &of.template);
         let mut requests: Vec<Self> = revisions.iter().map(unread).collect();
@@ -86,7 +90,7 @@ impl<'a> Request<'a> {
         requests
     }
 
-    /// Without its constraints.
+    /// Creates the requirements with an empty constraint list, for `read` to fill.
     fn unread(service: ServiceId, content: Digest, template: &'a TaskTemplate) -> Self {
         Self {
             service,
@@ -106,40 +110,42 @@ impl<'a> Request<'a> {
             .extend(texts.map(|text| (read(text), text.as_str())));
     }
 
-    /// The same, where nothing is asked of whose tasks they are.
+    /// Creates the requirements for a template with a placeholder service id and digest, for checks that use
+    /// neither.
     #[must_use]
     pub fn of_anyone(template: &'a TaskTemplate) -> Self {
         Self::of(ServiceId::new(Timestamp::ZERO, 0), Digest::of(&[]), template)
     }
 
-    /// The same, of tasks that are placed among these nodes: what the others hold counts where tasks must be spread evenly.
+    /// Counts the service's replicas on `views`, which enables the `max_skew` filter.
     #[must_use]
     pub fn among<'v>(mut self, views: impl Iterator<Item = &'v NodeView>, succession: &Succession) -> Self {
         self.skew = Skew::of(&self, views, succession);
         self
     }
 
-    /// Whether tasks must be spread evenly.
+    /// Returns whether the `max_skew` filter is enabled.
     #[must_use]
     pub const fn must_be_even(&self) -> bool {
         self.skew.is_some()
     }
 
-    /// A slot has its task on this node from now on.
+    /// Adds a slot on `node` to the skew counts.
     pub fn count(&mut self, node: &Node) {
         if let Some(skew) = &mut self.skew {
             skew.count(node);
         }
     }
 
-    /// A slot no longer counts on this node: its next task is about to get a place.
+    /// Removes a slot on `node` from the skew counts, before the slot's replacement task is placed.
     pub fn leave(&mut self, node: &Node) {
         if let Some(skew) = &mut self.skew {
             skew.leave(node);
         }
     }
 
-    /// What keeps a task from the node, or nothing. With `inherits`, the place of that task counts as its own.
+    /// Runs the filters and returns the first obstacle. The reservation of the task `inherits` counts as
+    /// free.
     #[must_use]
     pub fn obstacle(&self, view: &NodeView, binding: &Binding, inherits: Option<TaskId>) -> Option<Obstacle> {
         availability(&view.node)
@@ -152,8 +158,8 @@ impl<'a> Request<'a> {
             .or_else(|| self.unevenness(view))
     }
 
-    /// Everything that keeps a task from the node, in the order in which [`Request::obstacle`] asks: what it finds is the
-    /// first of these. Of a node whose agent has never spoken nothing else is known.
+    /// Returns all obstacles on a node, in the order of [`Request::obstacle`]. If the node's agent has never
+    /// connected, only availability is checked.
     #[must_use]
     pub fn obstacles(&self, view: &NodeView, binding: &Binding, inherits: Option<TaskId>) -> Vec<Obstacle> {
         let node = &view.node;
@@ -174,7 +180,8 @@ impl<'a> Request<'a> {
         found
     }
 
-    /// What of the node itself, whatever runs there, is wrong for the task: constraints, platform, plugins, the agent's level.
+    /// Runs the filters that do not depend on the node's tasks: constraints, platform, plugins and agent
+    /// level.
     #[must_use]
     pub fn suitability(&self, node: &Node) -> Option<Obstacle> {
         self.constraint(node)
@@ -183,7 +190,8 @@ impl<'a> Request<'a> {
             .or_else(|| self.agent_level(node))
     }
 
-    /// An older agent would ignore the options that it does not know, and start the container without them.
+    /// Checks that the node's agent supports the template. An older agent would ignore unknown options and
+    /// start the container without them.
     #[must_use]
     pub fn agent_level(&self, node: &Node) -> Option<Obstacle> {
         let supported = level::of_peer(node.status.description.as_ref()?.level);
@@ -194,7 +202,7 @@ impl<'a> Request<'a> {
         (level > supported).then_some(Obstacle::AgentTooOld { level })
     }
 
-    /// All that it may ask of a node itself.
+    /// Returns a cache key that encodes the constraints, platforms and plugins.
     pub(super) fn shape(&self) -> Shape {
         let placement = &self.template.placement;
         let constraints = placement.constraints.iter().map(|text| ["constraint", text, ""]);
@@ -206,21 +214,21 @@ impl<'a> Request<'a> {
         let mut shape = Shape::with_capacity(128);
         for word in constraints.chain(platforms).chain(plugins).flatten() {
             shape.extend(word.as_bytes());
-            // No text has this byte.
+            // 0xFF is a safe separator because it never occurs in UTF-8.
             shape.push(u8::MAX);
         }
         shape
     }
 
-    /// Whether a constraint can tell apart nodes that are otherwise alike, as one on the hostname does.
+    /// Returns whether a constraint can distinguish nodes of the same class, as a hostname constraint does.
     pub(super) fn singles_out(&self) -> bool {
         self.constraints
             .iter()
             .any(|(parsed, _)| parsed.as_ref().is_ok_and(|constraint| constraint.singles_out()))
     }
 
-    /// Whether the task suits nodes like this one, as far as they are alike: constraints that may tell them apart are
-    /// left out.
+    /// Returns whether the task may suit nodes in the class of `node`. Ignores constraints that distinguish
+    /// nodes within a class.
     #[must_use]
     pub fn suits_the_like_of(&self, node: &Node) -> bool {
         let holds = |parsed: &Parsed| match parsed {
@@ -233,7 +241,8 @@ impl<'a> Request<'a> {
             && self.plugin(node).is_none()
     }
 
-    /// The first constraint that does not hold. One that cannot be read never holds: it must not open a node.
+    /// Returns the first constraint that fails. An unparsable constraint always fails, so that it cannot
+    /// admit a node by mistake.
     #[must_use]
     pub fn constraint(&self, node: &Node) -> Option<Obstacle> {
         self.failing(node).next()
@@ -274,7 +283,8 @@ impl<'a> Request<'a> {
         self.lacking(node).next()
     }
 
-    /// A kind of plugin of which the node names none is not judged: older agents do not list all kinds.
+    /// Returns the required plugins that the node lacks. Skips a plugin type if the node lists none of that
+    /// type, because older agents do not report all types.
     fn lacking<'s>(&'s self, node: &'s Node) -> impl Iterator<Item = Obstacle> + 's {
         let named = node.status.description.iter().flat_map(|known| &known.plugins);
         let lacks = move |(kind, name): &&(&str, &str)| {
@@ -294,7 +304,7 @@ impl<'a> Request<'a> {
         shortages(view.shortfall(&self.demand, inherits)).next()
     }
 
-    /// Countable things that cannot be had. Most tasks ask for none.
+    /// Returns the obstacles for unavailable generic resources. Most tasks request none.
     fn things(&self, view: &NodeView, inherits: Option<TaskId>) -> Vec<Obstacle> {
         let wishes = &self.template.generic;
         if wishes.is_empty() {
@@ -319,7 +329,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// What keeps every task from a node.
+/// Returns the obstacle that prevents any task from being placed on a node.
 #[must_use]
 pub fn availability(node: &Node) -> Option<Obstacle> {
     if node.status.description.is_none() {
@@ -334,7 +344,7 @@ pub fn availability(node: &Node) -> Option<Obstacle> {
     (node.plan.availability == Availability::Pause).then_some(Obstacle::Paused)
 }
 
-/// All of what keeps every task from a node: one that is drained may be down, too.
+/// Like `availability`, but returns all obstacles. For example, a drained node may also be down.
 fn availabilities(node: &Node) -> Vec<Obstacle> {
     let mut found: Vec<Obstacle> = availability(node).into_iter().collect();
     let down = node.status.state != NodeState::Ready;
@@ -348,7 +358,7 @@ fn availabilities(node: &Node) -> Vec<Obstacle> {
     found
 }
 
-/// Agents of level 1 reject a placeholder in a volume's name.
+/// Returns the agent level that a template requires. Level 1 agents reject placeholders in volume names.
 fn required_level(template: &TaskTemplate) -> u32 {
     let mut names = template
         .container
@@ -400,7 +410,8 @@ fn bound(binding: &Binding, node: NodeId) -> Option<Obstacle> {
     })
 }
 
-/// Drivers the node must have. The Engine's own are there always and are not asked for.
+/// Returns the volume and log plugins that a template requires, except the built-in `local` and `none`
+/// drivers.
 fn plugins(template: &TaskTemplate) -> Vec<(&'static str, &str)> {
     let mut wanted = Vec::new();
     for mount in &template.container.mounts {

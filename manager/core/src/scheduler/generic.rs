@@ -1,5 +1,7 @@
-//! Countable things of a node: which of them a task can have, and which it gets. What was given stands on the task, so that
-//! what is free follows from the tasks that are there. Looks only.
+//! Allocates generic resources, such as GPUs, to tasks.
+//!
+//! Each allocation is stored on its task, so the free resources of a node are derived from the tasks on it.
+//! This module only computes allocations; the caller stores them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,11 +12,11 @@ use shoal_proto::reason::Obstacle;
 
 use super::node_view::NodeView;
 
-/// What a task would get of everything that it asks for. With `inherits`, what the place of that task has counts as its own
-/// and is taken first.
+/// Chooses the generic resources for a task on a node. The resources of the task `inherits` count as free and
+/// are preferred.
 ///
 /// # Errors
-/// All that is missing; then it gets nothing.
+/// Returns an obstacle for each missing resource. There are no partial allocations.
 pub fn give(view: &NodeView, wishes: &Wishes, inherits: Option<TaskId>) -> Result<Things, Vec<Obstacle>> {
     let (mut given, mut missing) = (Things::new(), Vec::new());
     for (kind, wish) in wishes {
@@ -30,7 +32,8 @@ pub fn give(view: &NodeView, wishes: &Wishes, inherits: Option<TaskId>) -> Resul
     }
 }
 
-/// The first thing with a name that a task has and its node does not have any more. A smaller count takes nothing away.
+/// Returns an obstacle for the first named resource in `given` that the node no longer advertises. A reduced
+/// count does not affect existing tasks.
 #[must_use]
 pub fn vanished(node: &Node, given: &Things) -> Option<Obstacle> {
     let has = node.status.description.as_ref()?.generic.as_ref()?;
@@ -48,27 +51,27 @@ pub fn vanished(node: &Node, given: &Things) -> Option<Obstacle> {
     })
 }
 
-/// One kind of things on a node, as a task sees it.
+/// The supply and the holders of one kind of generic resource on a node.
 #[derive(Debug, Clone)]
 pub struct Shelf<'v> {
     kind: &'v str,
     has: Option<&'v Portion>,
-    /// Who has what, but for the place that is inherited.
+    /// The current holders, except those in the inherited reservation.
     others: Vec<Holder<'v>>,
-    /// What the place has that is inherited.
+    /// The named resources in the inherited reservation.
     own: BTreeSet<&'v str>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Holder<'v> {
-    /// Those who inherit from each other share it.
+    /// The id of the reservation, which a task shares with the tasks that inherit from it.
     place: TaskId,
     task: TaskId,
     portion: &'v Portion,
 }
 
 impl<'v> Shelf<'v> {
-    /// What there is of this kind.
+    /// Builds the inventory of `kind` on a node. The resources of the task `inherits` count as free.
     #[must_use]
     pub fn of(view: &'v NodeView, kind: &'v str, inherits: Option<TaskId>) -> Self {
         let own_place = view.place(inherits);
@@ -93,20 +96,20 @@ impl<'v> Shelf<'v> {
         shelf
     }
 
-    /// The same once some tasks have given back what they have.
+    /// Returns the inventory with the resources of the tasks that match `gone` released.
     #[must_use]
     pub fn without(mut self, gone: impl Fn(TaskId) -> bool) -> Self {
         self.others.retain(|holder| !gone(holder.task));
         self
     }
 
-    /// How many the node has in all.
+    /// Returns the total number of units on the node.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.has.map_or(0, Portion::size)
     }
 
-    /// How many are free for the task.
+    /// Returns the number of free units.
     #[must_use]
     pub fn free(&self) -> u64 {
         match self.has {
@@ -118,12 +121,12 @@ impl<'v> Shelf<'v> {
         }
     }
 
-    /// Who has the others.
+    /// Returns the tasks that hold the other units.
     pub fn holders(&self) -> impl Iterator<Item = TaskId> + '_ {
         self.others.iter().map(|holder| holder.task)
     }
 
-    /// How many of those without names others have.
+    /// Returns the number of unnamed units in use. A shared reservation counts once, with its largest amount.
     fn counted(&self) -> u64 {
         let mut counts = BTreeMap::<TaskId, u64>::new();
         for holder in &self.others {
@@ -135,15 +138,15 @@ impl<'v> Shelf<'v> {
         counts.values().sum()
     }
 
-    /// Takes so much of it, or all.
+    /// Chooses the units that satisfy `quantity`.
     ///
     /// # Errors
-    /// What is missing.
+    /// Returns the missing amount, or each named resource that is unavailable.
     pub fn give(&self, quantity: &Quantity) -> Result<Portion, Vec<Obstacle>> {
         let count = match quantity {
             Quantity::These(names) => return self.these(names),
             Quantity::Count(count) => *count,
-            // Of nothing, all is not enough.
+            // `all` requires at least one unit.
             Quantity::All => self.size().max(1),
         };
         let missing = count.saturating_sub(self.free());
@@ -154,7 +157,7 @@ impl<'v> Shelf<'v> {
         let Some(Portion::Named(names)) = self.has else {
             return Ok(Portion::Count(count));
         };
-        // What the predecessor had is given on: caches and settings of that very thing are there.
+        // Prefer the predecessor's devices, which still have its caches and settings.
         let (own, others): (Vec<&String>, Vec<&String>) = names
             .iter()
             .filter(|name| self.holder(name).is_none())

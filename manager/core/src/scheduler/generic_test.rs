@@ -1,4 +1,4 @@
-//! What is given of a node's countable things, and what is left.
+//! Tests for the allocation of generic resources.
 
 use shoal_proto::generic::{self, Things, Wish, Wishes};
 use shoal_proto::id::{NodeId, TaskId};
@@ -18,7 +18,7 @@ fn things(text: &str) -> Things {
     generic::parse(text).unwrap()
 }
 
-/// What somebody would get who comes now.
+/// Returns the allocation that a new task with this request would get.
 fn get(fixture: &Fixture, node: NodeId, text: &str, old: Option<TaskId>) -> Result<String, Vec<Obstacle>> {
     let view = NodeView::of(&fixture.state, fixture.state.node(node).unwrap());
     give(&view, &wishes(text), old).map(|given| generic::words(&given))
@@ -29,7 +29,7 @@ fn missing(kind: &str, missing: u64) -> Result<String, Vec<Obstacle>> {
     Err(vec![Obstacle::Things { kind, missing }])
 }
 
-/// A node that lends two cards and four disks, on which somebody has this.
+/// Creates a node with two GPUs and four SSDs, and a task on it that holds `given`.
 fn lent(given: &str) -> (Fixture, NodeId, TaskId) {
     let mut fixture = Fixture::new();
     let node = fixture.node();

@@ -1,5 +1,5 @@
-//! How a replacement may use the place of the task it replaces: that place is counted once for the pair.
-//! Looks only; who takes which place is decided in `place`.
+//! Decides whether a replacement task may reuse (inherit) its predecessor's reservation. The two tasks then
+//! count once against the node's capacity, and cannot run at the same time.
 
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::reason::Reason;
@@ -11,19 +11,19 @@ use super::volumes;
 use crate::orchestrator::draft::Draft;
 use crate::orchestrator::update::order_of;
 
-/// Whether a replacement inherits.
+/// Whether a replacement may reuse the reservation of the given task on the given node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Heir {
-    /// Not at all.
+    /// The reservation cannot be reused.
     No,
-    /// Before any other place.
+    /// Try the predecessor's reservation before any other node.
     First(TaskId, NodeId),
-    /// When there is no other place.
+    /// Reuse the predecessor's reservation only if no node has free capacity.
     Last(TaskId, NodeId),
 }
 
 impl Heir {
-    /// The task it replaces, as far as its place may be taken over.
+    /// Determines the reuse mode for `task`. Only a replacement created by an update can reuse a reservation.
     #[must_use]
     pub fn of(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Self {
         let Some((old, Reason::Updated)) = task.plan.replaces() else {
@@ -45,7 +45,7 @@ impl Heir {
         Self::Last(old.id, node)
     }
 
-    /// The task whose place may be taken over.
+    /// Returns the task that holds the reusable reservation.
     #[must_use]
     pub const fn old(self) -> Option<TaskId> {
         match self {

@@ -1,5 +1,26 @@
-//! The scheduler: gives tasks a node, or says why there is none. Several tasks of one revision are placed
-//! together, each choice counted before the next. It never moves a task that has a node.
+//! The scheduler assigns a node to each task that lacks one, or records why no node is suitable.
+//!
+//! Tasks of the same revision are placed as a batch. Each assignment is counted before the next task is
+//! placed:
+//!
+//! 1. **Filter** (`filter`): exclude nodes that are unavailable, fail a constraint, or lack a required
+//!    volume, resource or host port.
+//! 2. **Rank** (`spread`): spread over the placement preferences, then prefer nodes without repeated
+//!    failures, with the fewest replicas of the service, and with the fewest tasks overall. Ties go to the
+//!    lowest node id, so placement is deterministic.
+//! 3. **Assign** (`place`): allocate addresses and generic resources, record volumes, and write the task to
+//!    the draft.
+//!
+//! If no node passes the filters, `explain` stores the aggregated obstacles on the task. `waiting` later
+//! selects the pending tasks that are worth retrying.
+//!
+//! A task holds its *reservation* (CPU, memory, PIDs, host ports and generic resources) until it is terminal.
+//! During an update, a replacement may share its predecessor's reservation, so an update also works on a full
+//! cluster.
+//!
+//! `Nodes` caches each node's usage between steps and indexes the nodes, so that most placements do not visit
+//! every node. The scheduler never moves an assigned task. To move one, the orchestrator creates a
+//! replacement.
 
 pub mod explain;
 pub mod filter;

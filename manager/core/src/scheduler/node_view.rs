@@ -1,5 +1,5 @@
-//! A node as the scheduler sees it: what it has, what is taken, and what failed there lately.
-//! Derived from the state and from what was placed in this round; never stored.
+//! The scheduler's view of one node: its capacity, its reservations and its recent task failures. Derived
+//! from the state and the current step's placements, and never stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,71 +16,74 @@ use shoal_proto::time::Timestamp;
 use crate::state::State;
 use crate::vec_map::VecMap;
 
-/// How long a failure on a node counts against it. Swarm's number.
+/// Time for which a task failure counts against its node. Same as in Swarm.
 pub const FAILURE_WINDOW_MS: u64 = 5 * 60 * 1_000;
 
-/// Failures of one service within the window from which on a node is chosen last. Swarm's number.
+/// Number of failures of one service within the window at which a node is ranked last. Same as in Swarm.
 pub const FAILURES_MANY: usize = 5;
 
-/// What one task takes of a node.
+/// The resources and host ports that one task reserves.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Demand {
-    /// Reserved amounts.
+    /// Reserved CPU, memory and PIDs.
     pub resources: Resources,
-    /// Ports of the node.
+    /// Host ports with a fixed number.
     pub ports: BTreeSet<HostPort>,
 }
 
-/// The place of a task, which those that inherit from it share: counted once. There is one for every task of the cluster:
-/// what few of them have is kept beside.
+/// The reservation of a task, shared with any tasks that inherit from it and counted once.
+///
+/// There is one per task in the cluster, so rarely used data (ports, generic resources) is kept in separate
+/// maps.
 #[derive(Debug, Clone)]
 struct Place {
     service: ServiceId,
-    /// Of each amount the most that one of them reserves.
+    /// The maximum of each resource over the tasks that share the reservation.
     held: Resources,
-    /// Whether the task is wanted whose place it was first.
+    /// Whether the original owner is active.
     wanted: bool,
 }
 
-/// A task in the place of another.
+/// A task that shares another task's reservation.
 #[derive(Debug, Clone)]
 struct Guest {
-    /// Whose place it was first.
+    /// The original owner of the reservation.
     place: TaskId,
     wanted: bool,
 }
 
-/// What a place adds to what is taken of its node.
+/// The contribution of one reservation to its node's totals.
 #[derive(Debug, Clone, Copy, Default)]
 struct Share {
     held: Resources,
     wanted: bool,
 }
 
-/// A node and what is taken of it.
+/// A node and its current usage.
 #[derive(Debug, Clone)]
 pub struct NodeView {
-    /// The node itself.
+    /// The stored node object.
     pub node: Arc<Node>,
     used: Resources,
-    /// By the task whose place it was first.
+    /// Keyed by the original owner.
     places: VecMap<TaskId, Place>,
     guests: BTreeMap<TaskId, Guest>,
     active_total: u32,
     active_by_service: VecMap<ServiceId, u32>,
     failures: BTreeMap<(ServiceId, Digest), Vec<Timestamp>>,
-    /// Only of tasks that have some.
+    /// Has entries only for tasks with host ports.
     ports: BTreeMap<TaskId, BTreeSet<HostPort>>,
-    /// Only of tasks that were given something.
+    /// Has entries only for tasks with generic resources.
     given: BTreeMap<TaskId, Things>,
 }
 
 impl Demand {
-    /// What a task of this template takes. Ports that the Engine chooses are never in anybody's way.
+    /// Returns the demand of a template. Ports that the Engine assigns dynamically are left out, because they
+    /// cannot conflict.
     #[must_use]
     pub fn of(template: &TaskTemplate) -> Self {
         let fixed = template.host_ports.iter().filter(|port| port.published_port != 0);
-        // To collect them takes time even where there are none.
+        // `extend` is faster than `collect` when there are no ports.
         let mut ports = BTreeSet::new();
         ports.extend(fixed.cloned());
         Self {
@@ -100,7 +103,7 @@ impl Place {
 }
 
 impl NodeView {
-    /// The node with all tasks the state says are on it.
+    /// Builds the view of a node from its tasks in `state`.
     #[must_use]
     pub fn of(state: &State, node: &Arc<Node>) -> Self {
         let mut view = Self {
@@ -135,7 +138,8 @@ impl NodeView {
         }
     }
 
-    /// Counts a task; one that inherits from a task that is still here shares its place.
+    /// Adds a task's reservation. A task that inherits from a task on this node shares that task's
+    /// reservation.
     pub fn add(&mut self, task: &Task, demand: &Demand) {
         let root = self.place(task.plan.inherits).unwrap_or(task.id);
         self.add_at(root, task, demand);
@@ -165,7 +169,8 @@ impl NodeView {
         self.count(service, before, self.share(root));
     }
 
-    /// Notes that a task should stop: it keeps its amounts until it has, but is no longer counted as a copy.
+    /// Marks a task as stopping. It keeps its reservation until it is terminal, but no longer counts as a
+    /// replica.
     pub fn stop_wanting(&mut self, task: TaskId) {
         let Some(root) = self.place(Some(task)) else {
             return;
@@ -181,7 +186,7 @@ impl NodeView {
         }
     }
 
-    /// What the place of a task adds; nothing where there is none.
+    /// Returns the contribution of the reservation owned by `root`, or zero if there is none.
     fn share(&self, root: TaskId) -> Share {
         let Some(place) = self.places.get(&root) else {
             return Share::default();
@@ -207,14 +212,14 @@ impl NodeView {
         }
     }
 
-    /// This node's id.
+    /// Returns the node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.node.id
     }
 
-    /// What would be used beyond what the node has if this demand came: per amount, zero where it fits.
-    /// With `inherits`, the place of that task is counted once for both.
+    /// Returns how much of each resource is missing for `demand`, or zero where it fits. The reservation of
+    /// the task `inherits` counts as free.
     #[must_use]
     pub fn shortfall(&self, demand: &Demand, inherits: Option<TaskId>) -> Resources {
         let (has, held) = (self.has(), self.held(inherits));
@@ -236,7 +241,7 @@ impl NodeView {
                 held.memory_bytes,
                 has.memory_bytes,
             ),
-            // A node that does not say how many processes it can hold has no bound of its own.
+            // A node that reports no PID capacity has no PID limit.
             pids: match has.pids {
                 0 => 0,
                 has => missing(asked.pids, self.used.pids, held.pids, has),
@@ -244,7 +249,7 @@ impl NodeView {
         }
     }
 
-    /// What of the node is free for a task: all that no other place holds.
+    /// Returns the unreserved resources. The reservation of the task `inherits` counts as free.
     #[must_use]
     pub fn free(&self, inherits: Option<TaskId>) -> Resources {
         let (has, held) = (self.has(), self.held(inherits));
@@ -256,7 +261,7 @@ impl NodeView {
         }
     }
 
-    /// What the node has for tasks: all but what is reserved for others.
+    /// Returns the capacity for tasks: the node's resources minus the amount reserved for the host.
     #[must_use]
     pub fn has(&self) -> Resources {
         let known = self.node.status.description.as_ref();
@@ -265,18 +270,18 @@ impl NodeView {
         Resources {
             nano_cpus: all.nano_cpus.saturating_sub(reserved.nano_cpus),
             memory_bytes: all.memory_bytes.saturating_sub(reserved.memory_bytes),
-            // Zero means that the node does not say.
+            // Zero means "not reported", so a reported capacity must stay at least 1.
             pids: all.pids.saturating_sub(reserved.pids).max(all.pids.min(1)),
         }
     }
 
-    /// The countable things that the node lends; none while that is not known.
+    /// Returns the generic resources that the node advertises, or `None` if they are unknown.
     #[must_use]
     pub fn things(&self) -> Option<&Things> {
         self.node.status.description.as_ref()?.generic.as_ref()
     }
 
-    /// What of them its tasks have: by place, which those who inherit from each other share, and by task.
+    /// Returns the generic resource allocations as (reservation owner, task, resources).
     pub fn given(&self) -> impl Iterator<Item = (TaskId, TaskId, &Things)> {
         let place = |task: &TaskId| self.guests.get(task).map_or(*task, |guest| guest.place);
         self.given
@@ -284,7 +289,7 @@ impl NodeView {
             .map(move |(task, things)| (place(task), *task, things))
     }
 
-    /// The place of a task that is here.
+    /// Returns the original owner of the reservation that `task` uses, if the task is on this node.
     #[must_use]
     pub fn place(&self, task: Option<TaskId>) -> Option<TaskId> {
         let task = task?;
@@ -294,14 +299,14 @@ impl NodeView {
         }
     }
 
-    /// What the place holds that is inherited.
+    /// Returns the resources in the reservation of the task `inherits`.
     #[must_use]
     pub fn held(&self, inherits: Option<TaskId>) -> Resources {
         let place = self.place(inherits).and_then(|root| self.places.get(&root));
         place.map(|place| place.held).unwrap_or_default()
     }
 
-    /// What tasks of other services than this one hold.
+    /// Returns the resources reserved by tasks of all other services.
     #[must_use]
     pub fn held_by_others(&self, service: ServiceId) -> Resources {
         let mut held = Resources::default();
@@ -313,14 +318,15 @@ impl NodeView {
         held
     }
 
-    /// The wanted ports that are taken, and by whom. Ports of the place that is inherited are free.
+    /// Returns each port of `demand` that is in use, with the task that holds it. Ports in the inherited
+    /// reservation count as free.
     pub fn taken_ports<'v>(
         &'v self,
         demand: &'v Demand,
         inherits: Option<TaskId>,
     ) -> impl Iterator<Item = (u16, TaskId)> + 'v {
         let own = self.place(inherits);
-        // Most tasks ask for none.
+        // Skip the scan in the common case that no ports are requested.
         let asks = (!demand.ports.is_empty()).then_some(&self.ports);
         let others = asks
             .into_iter()
@@ -333,19 +339,20 @@ impl NodeView {
         })
     }
 
-    /// Copies of this service that are wanted here; a pair that shares a place is one.
+    /// Returns the number of active replicas of a service on this node. Tasks that share a reservation count
+    /// once.
     #[must_use]
     pub fn copies(&self, service: ServiceId) -> u32 {
         self.active_by_service.get(&service).copied().unwrap_or_default()
     }
 
-    /// Whether this task's place is counted as a copy here.
+    /// Returns whether the reservation that `task` uses counts as an active replica.
     #[must_use]
     pub fn holds_wanted(&self, task: TaskId) -> bool {
         self.place(Some(task)).is_some_and(|root| self.share(root).wanted)
     }
 
-    /// Whether a task that is counted here is wanted; none where it is not counted.
+    /// Returns whether a task is active, or `None` if it has no reservation on this node.
     #[must_use]
     pub fn is_wanted(&self, task: TaskId) -> Option<bool> {
         match self.guests.get(&task) {
@@ -354,13 +361,14 @@ impl NodeView {
         }
     }
 
-    /// Tasks of all services that are wanted here.
+    /// Returns the number of active replicas of all services on this node.
     #[must_use]
     pub fn copies_of_all(&self) -> u32 {
         self.active_total
     }
 
-    /// Failures of this content of a service here within the window, or zero while they are few.
+    /// Returns the number of recent failures of this service and template on the node, or zero if it is below
+    /// the threshold.
     #[must_use]
     pub fn many_failures(&self, service: ServiceId, content: Digest, now: Timestamp) -> usize {
         let recent = self.failures.get(&(service, content)).map_or(0, |times| {
@@ -373,8 +381,8 @@ impl NodeView {
     }
 }
 
-/// The task whose place this one shares, through however many that were to inherit from each other. Ids of one
-/// moment have no order, so this cannot be told from the order of the tasks.
+/// Returns the original owner of a task's reservation, by following the inheritance chain. Iteration order
+/// cannot be used instead, because ids created at the same time are not ordered.
 fn root_of(state: &State, task: &Task) -> TaskId {
     let mut root = task;
     while let Some(before) = root.plan.inherits.and_then(|before| state.task(before)) {
@@ -386,7 +394,7 @@ fn root_of(state: &State, task: &Task) -> TaskId {
     root.id
 }
 
-/// Whether two published ports cannot be had at once.
+/// Returns whether two host ports conflict.
 fn clash(one: &HostPort, other: &HostPort) -> bool {
     let same = one.protocol == other.protocol && one.published_port == other.published_port;
     same && share_an_address(one.host_ip, other.host_ip)

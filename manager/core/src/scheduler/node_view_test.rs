@@ -1,4 +1,4 @@
-//! What a node holds, while tasks come and go.
+//! Tests for a node's reservations as tasks start and stop.
 
 use proptest::prelude::*;
 use shoal_proto::resources::Resources;
@@ -88,7 +88,7 @@ fn a_task_that_is_counted_twice_is_counted_once() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Each inherits from the one before.
+    /// Each task inherits from the previous one.
     #[test]
     fn tasks_that_share_a_place_are_one_in_whatever_order_they_come(
         wanted in prop::collection::vec(any::<bool>(), 1..5),
@@ -111,7 +111,7 @@ proptest! {
         for task in &tasks {
             counted.add(&fixture.read(*task), &demand);
         }
-        // One that is there already changes nothing.
+        // Adding a task twice has no effect.
         counted.add(&fixture.read(tasks[again % tasks.len()]), &demand);
         let copies = u32::from(wanted.contains(&true));
         for view in [&stored, &counted] {

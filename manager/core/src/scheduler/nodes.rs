@@ -1,5 +1,5 @@
-//! All nodes as the scheduler sees them, kept from step to step and renewed where something changed.
-//! A cache: losing it costs time and changes no decision.
+//! The scheduler's cache of all node views. It lives across steps and is refreshed for nodes that changed.
+//! Dropping it costs time but changes no decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,40 +14,40 @@ use super::node_view::NodeView;
 use super::rows::{Rows, Seat};
 use crate::state::State;
 
-/// A view of every node.
+/// A view of every node, with an index for finding the least loaded one.
 #[derive(Debug, Clone, Default)]
 pub struct Nodes {
-    /// In their order. Where a node is in this list is its number.
+    /// Sorted. A node's position in this list is its node number.
     ids: Vec<NodeId>,
-    /// By the numbers of the nodes.
+    /// Indexed by node number.
     views: Vec<Seated>,
     rows: Rows,
-    /// The nodes that take no tasks, and so are in no row.
+    /// Nodes that accept no tasks and are therefore in no bucket.
     unavailable: BTreeSet<NodeId>,
-    /// Numbers of the shapes that were asked for.
+    /// Maps each request key to its index in `suits`.
     shapes: BTreeMap<Shape, usize>,
-    /// By the numbers of the shapes.
+    /// Cached suitability results, one entry per request key.
     suits: Vec<Suits>,
 }
 
 #[derive(Debug, Clone)]
 struct Seated {
     view: NodeView,
-    /// None of a node that takes no tasks.
+    /// `None` if the node is unavailable.
     seat: Option<Seat>,
 }
 
-/// All that a request may ask of a node itself, as one key.
+/// A request's constraints, platforms and plugins, encoded as a cache key.
 pub(super) type Shape = Vec<u8>;
 
-/// Which kinds of nodes suit one shape of requests, by their numbers, as far as that was asked.
+/// Cache of whether each node class suits one kind of request. Indexed by class id and filled on demand.
 #[derive(Debug, Clone, Default)]
 pub struct Suits(Vec<Option<bool>>);
 
-/// Shapes that are remembered; with more than these the memory begins anew.
+/// Maximum number of cached request keys. The cache is cleared when it is full.
 const SHAPES_MAX: usize = 1_000;
 
-/// Kinds that no node is of any more and that are remembered all the same, beside as many as there are nodes.
+/// The class table is rebuilt when it has this many entries more than twice the number of nodes.
 const KINDS_PAST_MAX: usize = 1_000;
 
 impl Suits {
@@ -60,7 +60,7 @@ impl Suits {
 }
 
 impl Nodes {
-    /// Views of all nodes of a state.
+    /// Builds the views of all nodes in `state`.
     #[must_use]
     pub fn of(state: &State) -> Self {
         let mut nodes = Self::default();
@@ -71,7 +71,7 @@ impl Nodes {
     }
 
     fn insert(&mut self, number: usize, view: NodeView) {
-        // Ids grow: most new nodes come at the end.
+        // Ids increase over time, so most new nodes are appended and need no renumbering.
         if number < self.ids.len() {
             self.renumber(|other| other + usize::from(other >= number));
         }
@@ -94,7 +94,7 @@ impl Nodes {
         self.rows.renumber(seats, new);
     }
 
-    /// Looks again at these nodes.
+    /// Rebuilds the views of the `changed` nodes from `state`, adding or removing nodes as needed.
     pub fn renew(&mut self, state: &State, changed: &BTreeSet<NodeId>) {
         for id in changed {
             let view = state.node(*id).map(|node| NodeView::of(state, node));
@@ -110,8 +110,8 @@ impl Nodes {
         }
     }
 
-    /// Whoever changes a label again and again makes a new kind each time. Numbers begin anew, so nothing holds that was
-    /// remembered by them.
+    /// Clears the node-class table, which grows with each label change. Class ids restart, so caches keyed by
+    /// them are cleared too.
     fn forget_kinds(&mut self) {
         self.rows = Rows::default();
         self.forget_shapes();
@@ -125,7 +125,7 @@ impl Nodes {
         self.suits.clear();
     }
 
-    /// Whether a task is counted on its node as it is.
+    /// Returns whether the cache reflects the task's current state, so that its node needs no refresh.
     #[must_use]
     pub fn shows(&self, task: &Task) -> bool {
         let counted = task.plan.node.and_then(|node| self.get(node)?.is_wanted(task.id));
@@ -133,13 +133,14 @@ impl Nodes {
         counted == is_open.then(|| task.plan.desired.wants_to_run())
     }
 
-    /// One node.
+    /// Returns the view of a node.
     #[must_use]
     pub fn get(&self, node: NodeId) -> Option<&NodeView> {
         Some(&self.views[self.ids.binary_search(&node).ok()?].view)
     }
 
-    /// Counts something on one node, or supposes that the node itself were another.
+    /// Modifies the view of a node and updates the index. `change` may also replace the node object, to
+    /// simulate a different node state.
     pub fn change(&mut self, node: NodeId, change: impl FnOnce(&mut NodeView)) {
         let Ok(number) = self.ids.binary_search(&node) else {
             return;
@@ -159,13 +160,13 @@ impl Nodes {
         }
     }
 
-    /// All nodes, oldest id first.
+    /// Iterates over all nodes in id order.
     pub fn iter(&self) -> impl Iterator<Item = &NodeView> {
         self.views.iter().map(|seated| &seated.view)
     }
 
-    /// What is known of the kinds of nodes that suit requests like this one, with the number of their shape. It is lent
-    /// for a while: to be given back before more is lent or nodes are renewed.
+    /// Takes the suitability cache for `request`, with its index. The caller must return it with `keep_suits`
+    /// before taking another or refreshing nodes.
     #[must_use]
     pub fn lend_suits(&mut self, request: &Request<'_>) -> (usize, Suits) {
         if self.shapes.len() >= SHAPES_MAX {
@@ -178,13 +179,14 @@ impl Nodes {
         (shape, std::mem::take(&mut self.suits[shape]))
     }
 
-    /// Remembers what was found out meanwhile.
+    /// Returns a suitability cache that was taken with `lend_suits`.
     pub fn keep_suits(&mut self, (shape, suits): (usize, Suits)) {
         self.suits[shape] = suits;
     }
 
-    /// Why no node takes a task that is bound to no volume. Equals [`explain::no_suitable_node`], but visits only one node of a
-    /// row whose nodes all have the same obstacle.
+    /// Returns the pending reason for a task without a volume binding. Equivalent to
+    /// [`explain::no_suitable_node`], but visits only one node of a bucket if all its nodes have the same
+    /// obstacle.
     #[must_use]
     pub fn explain(&self, request: &Request<'_>) -> Reason {
         if request.singles_out() {
@@ -198,8 +200,8 @@ impl Nodes {
         Reason::NoSuitableNode(explain::tally_counted(shared.into_iter().chain(single)))
     }
 
-    /// Of the nodes that `takes` accepts for a task of this request, the one with the fewest tasks. It is asked of no
-    /// node that has no room or is of a kind that does not suit.
+    /// Returns the node with the fewest tasks among those that `takes` accepts. Nodes that lack CPU or
+    /// memory, or belong to an unsuitable class, are skipped without calling `takes`.
     pub fn emptiest(
         &self,
         request: &Request<'_>,

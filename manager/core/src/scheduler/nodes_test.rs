@@ -1,4 +1,4 @@
-//! The node cache stays bounded, and changes no explanation.
+//! Tests that the node cache stays bounded and does not change pending reasons.
 
 use std::collections::BTreeSet;
 

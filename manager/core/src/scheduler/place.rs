@@ -1,5 +1,5 @@
-//! One round of placement: the tasks of a draft that need a node, group by group.
-//! Writes into the draft and counts in the views; nothing else.
+//! Assigns nodes to unplaced tasks, in one batch per revision. Writes the assignments to the draft and counts
+//! them in the node views.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -21,19 +21,20 @@ use super::{Nodes, Suits, explain, generic, volumes};
 use crate::allocator::address::networks_of;
 use crate::orchestrator::draft::Draft;
 
-/// Nodes that are asked in vain for the tasks of one group, after which a tree of all of them is cheaper.
+/// Number of rejected nodes in one batch after which building the spread tree is cheaper than searching the
+/// index.
 const IN_VAIN_MAX: usize = 1_000;
 
-/// Places what can be placed of these tasks; the others get the reason. Tasks that have a node stay.
+/// Assigns a node to each task in `unplaced` that needs one. A task that fits nowhere gets a pending reason.
 pub fn place(draft: &mut Draft<'_>, nodes: &mut Nodes, unplaced: &[TaskId]) {
-    // Short passes over all of them: what a pass reads of many comes from memory at once, not one after the other.
+    // Use several short passes over all tasks, so that their cache misses overlap.
     let mut tasks: Vec<_> = unplaced.iter().filter_map(|id| draft.shared_task(*id)).collect();
     tasks.retain(|task| needs_node(task));
     let mut successors: BTreeMap<ServiceId, Vec<TaskId>> = BTreeMap::new();
     for task in tasks.iter().filter(|task| task.plan.replaces.is_some()) {
         successors.entry(task.plan.service).or_default().push(task.id);
     }
-    // Tasks that can only be on one node take their room before those that have a choice.
+    // Global tasks can run on only one node, so they reserve capacity before tasks that have a choice.
     let group_of = |task: &Task| (has_choice(task), task.plan.service, task.plan.revision);
     tasks.sort_by_key(|task| (group_of(task), task.plan.slot, task.id));
     let (state, made) = (draft.state, draft.revisions.clone());
@@ -51,7 +52,7 @@ pub fn place(draft: &mut Draft<'_>, nodes: &mut Nodes, unplaced: &[TaskId]) {
     }
 }
 
-/// Whether the scheduler should look at a task.
+/// Returns whether a task is active and has no node.
 #[must_use]
 pub fn needs_node(task: &Task) -> bool {
     task.plan.node.is_none() && task.plan.desired.wants_to_run() && !task.status.state.is_terminal()
@@ -65,9 +66,9 @@ struct Round<'r, 'd> {
     tree: Option<Tree>,
     succession: Succession,
     whose: Whose,
-    /// Which kinds of nodes suit the request, once that was asked.
+    /// The request's suitability cache, taken from `nodes` on first use.
     suits: Option<(usize, Suits)>,
-    /// How many nodes were asked in vain before there was a tree.
+    /// Number of nodes that index searches have rejected in this batch.
     in_vain: usize,
 }
 
@@ -130,7 +131,8 @@ impl<'r, 'd> Round<'r, 'd> {
         }
     }
 
-    /// Where the slot of a task counts until that has a place. It matters only where tasks must be even.
+    /// Returns the node on which the task's slot counts until the task is placed. Returns `None` without a
+    /// `max_skew` limit.
     fn left_by(&self, task: &Task) -> Option<Arc<Node>> {
         let left = succession::left_by(self.draft, task).filter(|_| self.request.must_be_even())?;
         Some(Arc::clone(&self.nodes.get(left)?.node))
@@ -147,7 +149,7 @@ impl<'r, 'd> Round<'r, 'd> {
             };
         }
         if let Some((_, Reason::Rebalanced(to))) = task.plan.replaces() {
-            // The tree has not counted this choice and would be stale.
+            // This choice bypasses the tree, so its counts would be stale.
             self.tree = None;
             return self.on(*to, binding, None);
         }
@@ -159,7 +161,7 @@ impl<'r, 'd> Round<'r, 'd> {
         if let Some(node) = self.same_node(task)
             && let Some(found) = self.on(node, binding, None)
         {
-            // The tree has not counted this choice and would be stale.
+            // This choice bypasses the tree, so its counts would be stale.
             self.tree = None;
             return Some(found);
         }
@@ -186,7 +188,7 @@ impl<'r, 'd> Round<'r, 'd> {
             return Some(node);
         }
         if needs_no_tree && *binding == Binding::Free && !self.fits_anywhere() {
-            // Growing a tree would visit every node.
+            // No node fits. Use an empty tree, because building a real one would visit every node.
             self.tree = Some(Tree::default());
         }
         let (request, nodes, whose) = (&self.request, &*self.nodes, self.whose);
@@ -197,24 +199,24 @@ impl<'r, 'd> Round<'r, 'd> {
         };
         let preferences = &request.template.placement.spread;
         let grow = || {
-            // Nodes that are new to the service have all been asked then.
+            // If the index was searched, every node without a replica has already been rejected.
             let views = nodes
                 .iter()
                 .filter(|view| !needs_no_tree || !whose.is_new_to(view));
             Tree::of(preferences, whose, views, &self.succession)
         };
-        // Which nodes are too far ahead depends on where the slot of each task was before.
+        // With a skew limit, the allowed nodes depend on where each task's slot was before.
         let differ = request.must_be_even() && self.succession.is_waiting();
         if *binding == Binding::Free && !differ {
             return self.tree.get_or_insert_with(grow).choose(&mut fits);
         }
-        // Such a task drops nodes from the tree that are good for others: it gets one of its own.
+        // This task would drop nodes from the shared tree that suit other tasks, so it gets its own tree.
         self.tree = None;
         grow().choose(&mut fits)
     }
 
-    /// Whether the tree would choose the emptiest node that is new to the service, as long as there is one: it need not
-    /// be grown for that.
+    /// Returns whether the index can be searched instead of building a tree. Without preferences or
+    /// replacements, the tree would choose the least loaded node that has no replica, if one exists.
     fn needs_no_tree(&self) -> bool {
         let any_will_do = self.request.template.placement.spread.is_empty() && self.succession.is_empty();
         any_will_do && self.tree.is_none() && self.in_vain <= IN_VAIN_MAX
@@ -238,13 +240,14 @@ impl<'r, 'd> Round<'r, 'd> {
         self.nodes.emptiest(request, suits, &mut takes).is_some()
     }
 
-    /// A task has its place once it has an address on each of its networks.
+    /// Allocates an address on each of the task's networks and assigns the node. The task stays pending if a
+    /// network is full.
     fn settle(&mut self, task: Arc<Task>, (node, inherits): (NodeId, Option<TaskId>)) {
         let moment = (self.draft.state, self.draft.now);
         match self.draft.pools.take(moment, &self.networks, node) {
             Ok(addresses) => self.assign(task, node, inherits, addresses),
             Err(full) => {
-                // The tree has counted a choice that came to nothing.
+                // The tree has counted a placement that did not happen.
                 self.tree = None;
                 wait(self.draft, &task, full.reason());
             }
@@ -287,7 +290,8 @@ impl<'r, 'd> Round<'r, 'd> {
         self.draft.placed(id, node);
     }
 
-    /// The countable things that a task gets on a node: the filters have found them free.
+    /// Returns the generic resources for a task on `node`. The filters have already checked that they are
+    /// free.
     fn things(&self, node: NodeId, inherits: Option<TaskId>) -> Things {
         let wishes = &self.request.template.generic;
         if wishes.is_empty() {
@@ -298,7 +302,8 @@ impl<'r, 'd> Round<'r, 'd> {
             .unwrap_or_default()
     }
 
-    /// The node of a task that ended there through no fault of its own: image and cache are there.
+    /// Returns the predecessor's node if it ended through a reboot, an Engine restart or a deleted container.
+    /// That node already has the image and caches.
     fn same_node(&self, task: &Task) -> Option<NodeId> {
         let (old, reason) = task.plan.replaces()?;
         let stays = matches!(
@@ -325,7 +330,7 @@ fn has_choice(task: &Task) -> bool {
     !matches!(task.plan.slot, SlotKey::Node(_))
 }
 
-/// Stores why a task waits, only where that is new: a reason that stands is not written again.
+/// Marks a task as pending with `reason`. Does not write the task if the reason is unchanged.
 fn wait(draft: &mut Draft<'_>, task: &Task, reason: Reason) {
     if task.plan.pending.as_deref() == Some(&reason) && task.status.state == TaskState::Pending {
         return;

@@ -1,5 +1,8 @@
-//! Which running tasks would be placed better today: after nodes came or came back, old tasks stay where they are, and
-//! nothing moves them unasked. Judged as placement judges, task by task, so that what has moved stays. Looks only.
+//! Plans task moves that even out the load, for example after nodes have joined or recovered.
+//!
+//! Tasks are rebalanced only on an operator's request. The search is greedy and ranks nodes as the scheduler
+//! does, so a moved task is not moved back. It first evens out each service over its preferences and nodes,
+//! then evens out the total number of tasks per node.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,42 +26,44 @@ use crate::orchestrator::scope::Scope;
 use crate::orchestrator::surge::writes_data;
 use crate::state::{Group, State};
 
-/// Moves that are planned at once: each starts a container and stops one.
+/// Maximum number of moves in one plan. Each move starts one container and stops another.
 const PLANNED_MAX: usize = 1_000;
-/// Pairs of nodes that are compared for one plan: some ten seconds of one core.
+/// Maximum number of node pairs compared for one plan, about ten seconds of CPU time.
 const LOOKS_MAX: usize = 50_000_000;
 
-/// What would make the load even.
+/// The moves that would even out the load.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Best first.
+    /// The moves, best first.
     pub moves: Vec<Move>,
-    /// Whether there may be more, to be asked for when these are done.
+    /// Whether the search hit a limit. If so, another rebalance may find more moves once these are done.
     pub more: bool,
 }
 
-/// A task that would be better off on another node.
+/// The move of one task to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Move {
-    /// The task.
+    /// The task to move.
     pub task: TaskId,
-    /// Where it runs.
+    /// The task's current node.
     pub from: NodeId,
-    /// Where it would be placed.
+    /// The destination node.
     pub to: NodeId,
 }
 
-/// What is to be even.
+/// The quantity that a move must even out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Even {
-    /// Each service over its preferences and over the nodes.
+    /// The replicas of one service, over its preferences and over the nodes.
     Copies,
-    /// The nodes with each other, as far as no service suffers from it.
+    /// The total number of tasks per node, without making the spread of any service worse.
     Nodes,
 }
 
-/// The fewest moves after which none would help, as far as that can be told by taking the best one after the other. No
-/// task moves twice. Those stay that keep data where they are, that are updated, or that do not run.
+/// Plans moves greedily until no move improves the balance or a limit is reached.
+///
+/// No task moves twice. Tasks are left in place if they have persistent data, are being updated, or are not
+/// running.
 #[must_use]
 pub fn rebalance(state: &State, now: Timestamp) -> Plan {
     let mut search = Search {
@@ -78,7 +83,7 @@ pub fn rebalance(state: &State, now: Timestamp) -> Plan {
             search.take(spread, found);
         }
     }
-    // Nodes from which nothing wants to go, until others have got emptier.
+    // Nodes with no useful move. They are checked again after other moves have changed the load.
     let mut content = BTreeSet::new();
     let mut moved = false;
     loop {
@@ -98,7 +103,7 @@ pub fn rebalance(state: &State, now: Timestamp) -> Plan {
     search.plan
 }
 
-/// Tasks that were asked to move and have not yet.
+/// Returns the moves that were requested and have not finished.
 #[must_use]
 pub fn under_way(state: &State) -> Vec<Move> {
     let asked = state.tasks().filter(|task| task.plan.desired.wants_to_run());
@@ -112,8 +117,8 @@ pub fn under_way(state: &State) -> Vec<Move> {
     moves.collect()
 }
 
-/// The moves as an operator's order. Each task runs on until another does at its goal; one that has gone meanwhile stays
-/// as it is.
+/// Returns the group that requests `moves`. Each task keeps running until its replacement runs on the
+/// destination. Tasks that were stopped in the meantime are skipped.
 #[must_use]
 pub fn ordered(state: &State, moves: &[Move]) -> Group {
     let mut group = Group::new();
@@ -128,7 +133,7 @@ pub fn ordered(state: &State, moves: &[Move]) -> Group {
     group
 }
 
-/// The nodes as they would be after the moves that were found so far.
+/// The search state, with the nodes as they would be after the moves planned so far.
 struct Search {
     nodes: Nodes,
     looks: usize,
@@ -140,7 +145,7 @@ impl Search {
         self.plan.moves.len() >= PLANNED_MAX || self.looks >= LOOKS_MAX
     }
 
-    /// What moves already counts where it goes; there its successor may count by itself.
+    /// Counts an unfinished move at its destination, unless its replacement is already counted there.
     fn count_under_way(&mut self, state: &State, one: Move) {
         let Some(task) = state.task(one.task) else {
             return;
@@ -156,7 +161,8 @@ impl Search {
         }
     }
 
-    /// Its old place stays taken: the task runs there until another does at the goal.
+    /// Applies a move to the node views. The source keeps its reservation, because the task runs there until
+    /// its replacement does.
     fn count(&mut self, task: &Task, template: &TaskTemplate, one: Move) {
         self.nodes.change(one.from, |view| view.stop_wanting(task.id));
         self.nodes.change(one.to, |view| {
@@ -175,7 +181,7 @@ impl Search {
         spread.movable.retain(|_, tasks| !tasks.is_empty());
     }
 
-    /// The fewest of something on any node that takes tasks.
+    /// Returns the minimum of a metric over all available nodes.
     fn least(&self, of: impl Fn(&NodeView) -> u32) -> u32 {
         let takes = self
             .nodes
@@ -184,17 +190,17 @@ impl Search {
         takes.map(of).min().unwrap_or_default()
     }
 
-    /// The move that makes one service most even.
+    /// Returns the move that most improves the spread of one service.
     fn best(&mut self, spread: &Spread<'_>) -> Option<Move> {
         let copies = |view: &NodeView| view.copies(spread.service.id);
         let least = self.least(copies);
-        // With preferences a task may be better off elsewhere although each node has one.
+        // With preferences, a move can help even if the nodes have equal replica counts.
         let worth = |view: &&NodeView| !spread.levels.is_empty() || copies(view) > least + 1;
         let branches = spread.branches(&self.nodes);
         let views = spread.movable.keys().filter_map(|id| self.nodes.get(*id));
         let mut from: Vec<&NodeView> = views.filter(worth).collect();
         from.sort_by_cached_key(|view| (Reverse(spread.burden(&branches, view)), view.id()));
-        // Of nodes below the same values with as many copies one speaks for all.
+        // Nodes with the same label values and replica count are equivalent, so check only one of each.
         let mut asked = BTreeSet::new();
         from.retain(|view| asked.insert((spread.path(view), copies(view))));
         let from: Vec<NodeId> = from.into_iter().map(NodeView::id).collect();
@@ -202,7 +208,8 @@ impl Search {
             .find_map(|from| self.best_from(spread, from, Even::Copies))
     }
 
-    /// The best move from the fullest node that has one, and whose task that is.
+    /// Returns the best move from the most loaded node that has one, with the index of its service in
+    /// `spreads`.
     fn of_the_fullest(
         &mut self,
         spreads: &[Spread<'_>],
@@ -224,14 +231,14 @@ impl Search {
         None
     }
 
-    /// The move of a task from this node that helps most.
+    /// Returns the best move for one of the service's tasks on the node `from`.
     fn best_from(&mut self, spread: &Spread<'_>, from: NodeId, even: Even) -> Option<Move> {
         let task = spread.movable.get(&from)?.last()?;
         if self.is_over() {
             return None;
         }
         let (nodes, here) = (&self.nodes, self.nodes.get(from)?);
-        // What is on its way counts where it goes already, and this one would go from here.
+        // Unfinished moves already count at their destinations. Remove this task from its source too.
         let mut request = Request::clone(&spread.request).among(nodes.iter(), &Succession::default());
         request.leave(&here.node);
         let branches = spread.branches(nodes);
@@ -239,7 +246,8 @@ impl Search {
         for to in nodes.iter().filter(|to| to.id() != from) {
             self.looks += 1;
             let gain = spread.gain(&branches, here, to);
-            // How full the nodes are is no reason to move here, but it decides between goals that are equal.
+            // When spreading a service, total node load only breaks ties between destinations. It does not
+            // justify a move.
             let reasons = match even {
                 Even::Copies => gain.len() - 1,
                 Even::Nodes => gain.len(),
@@ -259,19 +267,19 @@ impl Search {
     }
 }
 
-/// The tasks of one service that may move.
+/// The movable tasks of one service.
 struct Spread<'a> {
     service: &'a Arc<Service>,
     request: Arc<Request<'a>>,
     content: Digest,
     levels: Vec<Subject>,
-    /// By node, those to move first last.
+    /// Tasks by node. The last task of each list is moved first.
     movable: BTreeMap<NodeId, Vec<&'a Arc<Task>>>,
     now: Timestamp,
 }
 
 impl<'a> Spread<'a> {
-    /// None where nothing of the service may move.
+    /// Returns `None` if the service has no movable task.
     fn of(state: &'a State, service: &'a Arc<Service>, now: Timestamp) -> Option<Self> {
         let changes = |state: RolloutState| state != RolloutState::Completed;
         let rests = !service
@@ -286,7 +294,8 @@ impl<'a> Spread<'a> {
         }
         let request = scope.request(scope.wanted.id)?;
         let mut movable = BTreeMap::<NodeId, Vec<&Arc<Task>>>::new();
-        // Slot by slot: primaries of stateful services tend to have low numbers.
+        // Tasks arrive in slot order, so high slots move first. The primary of a stateful service tends to
+        // have a low slot number.
         for task in state.tasks_of_service(service.id) {
             if let Some(node) = task.plan.node.filter(|_| may_move(&scope, task)) {
                 movable.entry(node).or_default().push(task);
@@ -303,7 +312,7 @@ impl<'a> Spread<'a> {
         })
     }
 
-    /// Copies of the service below each value of its preferences.
+    /// Returns the service's replica count for each prefix of preference label values.
     fn branches<'n>(&self, nodes: &'n Nodes) -> BTreeMap<Vec<&'n str>, u32> {
         let mut branches = BTreeMap::new();
         for view in nodes.iter().filter(|_| !self.levels.is_empty()) {
@@ -323,7 +332,7 @@ impl<'a> Spread<'a> {
             .collect()
     }
 
-    /// What placement would rather have little of, the weightiest first.
+    /// Returns the counts that placement minimises for a node, most significant first.
     fn burden<'n>(&self, branches: &BTreeMap<Vec<&'n str>, u32>, view: &'n NodeView) -> Vec<u32> {
         let path = self.path(view);
         let below = (1..=path.len()).map(|depth| branches.get(&path[..depth]).copied().unwrap_or_default());
@@ -331,7 +340,8 @@ impl<'a> Spread<'a> {
         below.chain(here).collect()
     }
 
-    /// How much less each of these is at the goal than it is here without the task, the weightiest first.
+    /// Returns how much a move improves each placement criterion, most significant first. Positive values are
+    /// improvements.
     fn gain<'n>(
         &self,
         branches: &BTreeMap<Vec<&'n str>, u32>,
@@ -350,7 +360,7 @@ impl<'a> Spread<'a> {
                 less(copies(&ours), copies(&theirs))
             });
         }
-        // Failures keep a task from a node; they are no reason to leave one where it runs.
+        // Failures count against a destination, but are no reason to move a running task.
         let failures = to.many_failures(self.service.id, self.content, self.now);
         gain.push(-i64::try_from(failures).unwrap_or(i64::MAX));
         gain.push(less(from.copies(self.service.id), to.copies(self.service.id)));
@@ -359,13 +369,13 @@ impl<'a> Spread<'a> {
     }
 }
 
-/// Whether tasks of this content are better left alone: they keep data where they are, or would meet it twice at once, or
-/// nobody knows where else their image is.
+/// Returns whether tasks of this template must not be rebalanced. Their data may be local or get two
+/// concurrent writers, or their image is never pulled and may be missing elsewhere.
 fn stays(template: &TaskTemplate) -> bool {
     writes_data(template) || template.container.pull == PullPolicy::Never
 }
 
-/// Whether a task runs where it may, and nothing but an even load would move it.
+/// Returns whether a task is running on a valid node and is not pinned, draining, moving or being replaced.
 fn may_move(scope: &Scope<'_>, task: &Task) -> bool {
     let runs = task.status.state == TaskState::Running && task.plan.desired == DesiredState::Running;
     let mut others = scope.state.tasks_of_slot(task.plan.service, task.plan.slot);

@@ -10,7 +10,7 @@ use crate::fixture::{Fixture, data};
 
 type Web = (ServiceId, RevisionId);
 
-/// So many running tasks on each of these nodes.
+/// Adds the given number of running tasks to each node.
 fn run(fixture: &mut Fixture, service: Web, on: &[(NodeId, u64)]) {
     let mut slot = fixture.state.tasks_of_service(service.0).count() as u64;
     for (node, count) in on {
@@ -21,7 +21,7 @@ fn run(fixture: &mut Fixture, service: Web, on: &[(NodeId, u64)]) {
     }
 }
 
-/// Tasks per node once all moves are done, in the order of the nodes.
+/// Returns the task count of each node after `moves`, in node order.
 fn after(fixture: &Fixture, moves: &[Move]) -> Vec<u64> {
     let mut counts: BTreeMap<NodeId, u64> = fixture.state.nodes().map(|node| (node.id, 0)).collect();
     for task in fixture.state.tasks() {
@@ -50,7 +50,7 @@ fn a_new_node_gets_its_share_of_each_service_and_nothing_else_moves() {
     run(&mut fixture, web, &[(a, 3), (b, 3)]);
     let moves = planned(&fixture);
     assert_eq!((moves.len(), after(&fixture, &moves)), (2, vec![2, 2, 2]));
-    // Primaries tend to have low numbers.
+    // The highest slots move, because primaries tend to have low numbers.
     let slots = moves
         .iter()
         .map(|one| fixture.read(one.task).plan.slot.to_string());
@@ -166,6 +166,6 @@ fn an_order_names_the_goal_of_each_task() {
     assert_eq!(moves.len(), 1);
     assert_eq!(fixture.read(moves[0].task).plan.moves_to, Some(moves[0].to));
     assert_eq!(fixture.violated(), [""; 0]);
-    // What moves already is not moved once more.
+    // A task that is already moving is not planned again.
     assert_eq!(planned(&fixture), []);
 }

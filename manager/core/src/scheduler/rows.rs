@@ -1,6 +1,10 @@
-//! The nodes in rows. In one row are those that constraints cannot tell apart and that have about as much room, the one
-//! with the fewest tasks first, so that a search for the emptiest that takes a task passes over whole rows.
-//! An order and nothing else: what is passed over, the filters would have refused.
+//! An index for finding the least loaded node that fits a task.
+//!
+//! Nodes are grouped into buckets by *class* (the attributes that filters check, except node identity) and by
+//! the power of two of their free CPU and memory. Each bucket is sorted by task count, and the buckets are
+//! sorted by their first node. A search can therefore skip whole buckets that are unsuitable or too full.
+//!
+//! The index is only an optimisation: the filters would reject every node in a skipped bucket.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::OnceLock;
@@ -12,15 +16,17 @@ use shoal_proto::resources::Resources;
 use super::filter::{Binding, Request, availability};
 use super::node_view::{Demand, NodeView};
 
-/// By how many tasks are wanted there, then by the number of the node: both in one, to be compared at once.
+/// A node's active task count (high 32 bits) and node number (low 32 bits), packed for a single comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Place(u64);
 
-/// Places in their order. Most leave near the front and come back near the end, where little has to move for them.
+/// A sorted deque. Most entries are removed near the front and reinserted near the back, where few elements
+/// have to shift.
 #[derive(Debug, Clone, Default)]
 struct Queue<T>(VecDeque<(Place, T)>);
 
-/// All that a filter may ask of a node itself, but for what singles it out. A new filter must be thought of here.
+/// The node attributes that filters check, except those that identify a single node. A filter on a new
+/// attribute must add it here.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Kind {
     role: Role,
@@ -32,48 +38,48 @@ struct Kind {
     level: u32,
 }
 
-/// How many bits it takes to write an amount: who asks for more bits than are free has no room.
+/// The bit lengths of a CPU and a memory amount. A request with more bits than the free amount cannot fit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Bits {
     cpu: u32,
     memory: u32,
 }
 
-/// What the nodes of one row have in common.
+/// The id of a bucket and the properties that its nodes share.
 #[derive(Debug, Clone, Copy, Default)]
 struct Row {
     number: usize,
-    /// Number of their kind.
+    /// The id of the node class.
     kind: usize,
     free: Bits,
 }
 
-/// The positions in a row of the nodes with the most free CPU and the most free memory.
+/// The positions within a bucket of the nodes with the most free CPU and the most free memory.
 #[derive(Debug, Clone, Copy)]
 struct Roomiest {
     cpu: usize,
     memory: usize,
 }
 
-/// Where a node is found.
+/// The location of a node in the index.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Seat {
     row: Row,
     place: Place,
 }
 
-/// Every node that takes tasks at all, by a number that is in the order of their ids.
+/// The index of all available nodes. Nodes are identified by numbers in the order of their ids.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Rows {
-    /// Numbers of all kinds there ever were: a number always means the same.
+    /// The id of every class seen so far. Entries are never removed, so ids are stable.
     kinds: BTreeMap<Kind, usize>,
-    /// The same of rows, by their kind and what is free.
+    /// Bucket ids by class id and free capacity. These are stable too.
     numbers: BTreeMap<(usize, Bits), usize>,
-    /// By their numbers, with what is free on each node.
+    /// The nodes of each bucket with their free resources, indexed by bucket id.
     rows: Vec<Queue<Resources>>,
-    /// By the same numbers. Computed on demand, and cleared when the row changes.
+    /// Indexed by bucket id. Computed on demand and cleared when the bucket changes.
     roomiest: Vec<OnceLock<Roomiest>>,
-    /// The first place of each row.
+    /// The non-empty buckets, sorted by their first node.
     heads: Queue<Row>,
 }
 
@@ -110,7 +116,7 @@ impl<T> Queue<T> {
 }
 
 impl Kind {
-    /// None of a node that takes no tasks.
+    /// Returns the class of a node, or `None` if the node is unavailable.
     fn of(node: &Node) -> Option<Self> {
         let known = node.status.description.as_ref();
         let known = known.filter(|_| availability(node).is_none())?;
@@ -137,7 +143,7 @@ impl Bits {
 }
 
 impl Rows {
-    /// Takes in a node that is new here, unless it takes no tasks.
+    /// Adds a node to the index. Returns `None` if the node is unavailable.
     pub(super) fn insert(&mut self, node: usize, view: &NodeView) -> Option<Seat> {
         let next = self.kinds.len();
         let kind = *self.kinds.entry(Kind::of(&view.node)?).or_insert(next);
@@ -147,17 +153,18 @@ impl Rows {
         Some(Seat { row, place })
     }
 
-    /// How many kinds there ever were.
+    /// Returns the number of classes seen so far, including unused ones.
     pub(super) fn kinds(&self) -> usize {
         self.kinds.len()
     }
 
-    /// Takes out a node.
+    /// Removes a node from the index.
     pub(super) fn remove(&mut self, seat: Seat) {
         self.edit(seat.row, |places| places.remove(seat.place));
     }
 
-    /// Gives the nodes other numbers that are in the same order. `seats` are all that there are.
+    /// Renumbers all nodes. `new` must preserve their order, and `seats` must yield the position of every
+    /// indexed node.
     pub(super) fn renumber<'s>(
         &mut self,
         seats: impl Iterator<Item = &'s mut Seat>,
@@ -170,7 +177,7 @@ impl Rows {
         places.for_each(|place| place.0 = place.0 - place.node() as u64 + new(place.node()) as u64);
     }
 
-    /// Counts anew what is on a node that is here.
+    /// Repositions a node after its task count or free resources have changed.
     pub(super) fn count(&mut self, seat: &mut Seat, view: &NodeView) {
         let (before, free) = (*seat, view.free(None));
         seat.place = Place::of(before.place.node(), view);
@@ -208,13 +215,13 @@ impl Rows {
         }
         match is {
             Some(head) => self.heads.insert(head, row),
-            // All nodes may have passed through it.
+            // Free the memory of an empty bucket, which may have held every node at some point.
             None => places.0.shrink_to_fit(),
         }
     }
 
-    /// Splits the nodes into obstacles that whole rows share, each with its number of nodes, and the nodes of all other rows.
-    /// The request must have no constraint that singles out a node.
+    /// Returns the obstacles that whole buckets share, each with its node count, and the nodes of all other
+    /// buckets. The request must have no constraint on node identity.
     pub(super) fn summarise<'v>(
         &self,
         request: &Request<'_>,
@@ -232,7 +239,8 @@ impl Rows {
         (shared, others)
     }
 
-    /// The smallest shortage in a row, if all of its nodes lack CPU, or all have the CPU and lack memory.
+    /// Returns the smallest shortage in a bucket, if all its nodes lack CPU, or all have enough CPU and lack
+    /// memory.
     fn shortage<'v>(
         &self,
         row: Row,
@@ -242,7 +250,7 @@ impl Rows {
         let places = &self.rows[row.number].0;
         let view = |at: usize| view(places[at].0.node());
         let roomiest = self.roomiest[row.number].get_or_init(|| {
-            // Unlike the free amounts, a shortfall also orders overcommitted nodes.
+            // Compare shortfalls, because free amounts saturate at zero and cannot order overcommitted nodes.
             let resources = Resources {
                 nano_cpus: u64::MAX / 2,
                 memory_bytes: u64::MAX / 2,
@@ -271,8 +279,8 @@ impl Rows {
         }
     }
 
-    /// The first of all nodes that `takes` a task that asks for so much. `suits` is asked of a kind, by its number and
-    /// one of its nodes.
+    /// Returns the least loaded node that has `asked` free and that `takes` accepts. `suits` receives a class
+    /// id and one node of that class, and returns whether the class is suitable.
     pub(super) fn first(
         &self,
         asked: Resources,

@@ -1,4 +1,4 @@
-//! A search that passes over whole rows finds what asking every node finds.
+//! Property test that an index search returns the same node as a full scan.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::scheduler::filter::{Binding, Request};
 use crate::scheduler::node_view::NodeView;
 use crate::state::{Change, State};
 
-/// Names of nodes are `n1`, `n2`, …
+/// The fixture names its nodes `n1`, `n2` and so on.
 const CONSTRAINTS: [&str; 6] = [
     "",
     "node.labels.zone==1",
@@ -76,7 +76,7 @@ proptest! {
         for ((half_cores, gib, constraint, arch), (event, which)) in asked.into_iter().zip(events) {
             let host = hosts[which % hosts.len()];
             match event {
-                // It gets another label, or is supposed to be lost.
+                // Change a label, or simulate the loss of the node.
                 0 => {
                     fixture.edit_node(host, |node| {
                         node.plan.labels.insert("zone".to_owned(), (which % 3).to_string());
@@ -84,7 +84,7 @@ proptest! {
                     nodes.renew(&fixture.state, &BTreeSet::from([host]));
                 }
                 1 => nodes.change(host, |view| Arc::make_mut(&mut view.node).status.state = NodeState::Down),
-                // It is away for a while: others get its number, and give it back.
+                // Remove the node and add it back later, which renumbers the others.
                 3 | 4 => nodes.renew(&State::default(), &BTreeSet::from([host])),
                 5 | 6 => nodes.renew(&fixture.state, &BTreeSet::from([host])),
                 _ => {}
@@ -94,7 +94,7 @@ proptest! {
             let mut takes = |view: &NodeView| request.obstacle(view, &Binding::Free, None).is_none();
             let all = nodes.iter().filter(|view| takes(view));
             let expected = all.min_by_key(|view| (view.copies_of_all(), view.id())).map(NodeView::id);
-            // What was found out for requests like it before holds on.
+            // The suitability cache is reused across requests.
             let (shape, mut suits) = nodes.lend_suits(&request);
             prop_assert_eq!(nodes.emptiest(&request, &mut suits, &mut takes), expected);
             nodes.keep_suits((shape, suits));

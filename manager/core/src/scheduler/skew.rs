@@ -1,5 +1,5 @@
-//! How uneven the tasks of a service may be over the values of its first spread label: a bound that placement keeps, where a
-//! preference is only a wish.
+//! Enforces `max_skew`, a hard limit on the difference in replica counts between the values of a service's
+//! first spread label. A spread preference alone is only best effort.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,18 +12,19 @@ use super::node_view::NodeView;
 use super::spread::value_of;
 use super::succession::Succession;
 
-/// What each value of the label holds.
+/// The replica count for each value of the spread label.
 #[derive(Debug, Clone)]
 pub struct Skew {
     over: Subject,
     limit: u64,
     copies: BTreeMap<String, u64>,
-    /// Values with a node that takes such tasks, however full it is. One that is lost as a whole holds up nobody.
+    /// Label values with an available and suitable node, regardless of free capacity. Only these are
+    /// compared, so a zone that is entirely down does not block placement.
     open: BTreeSet<String>,
 }
 
 impl Skew {
-    /// Nothing where there is no bound.
+    /// Counts the replicas on `views`. Returns `None` if the template has no skew limit.
     #[must_use]
     pub fn of<'v>(
         request: &Request<'_>,
@@ -48,7 +49,7 @@ impl Skew {
         Some(skew)
     }
 
-    /// Whether one more task there would be too many.
+    /// Returns an obstacle if one more replica on `node` would exceed the limit.
     #[must_use]
     pub fn obstacle(&self, node: &Node) -> Option<Obstacle> {
         let value = value_of(&self.over, node);
@@ -63,13 +64,13 @@ impl Skew {
         })
     }
 
-    /// Counts one more there.
+    /// Adds one replica on `node`.
     pub fn count(&mut self, node: &Node) {
         let value = value_of(&self.over, node).to_owned();
         *self.copies.entry(value).or_default() += 1;
     }
 
-    /// Counts one less there.
+    /// Removes one replica on `node`.
     pub fn leave(&mut self, node: &Node) {
         if let Some(copies) = self.copies.get_mut(value_of(&self.over, node)) {
             *copies = copies.saturating_sub(1);

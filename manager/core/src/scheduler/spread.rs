@@ -1,5 +1,5 @@
-//! Which of the suitable nodes is best: even over the preferences' values, then Swarm's order of nodes.
-//! Counts follow every single choice, so they are never stale within a round.
+//! Ranks suitable nodes: first spreads replicas evenly over the values of each placement preference, then
+//! applies Swarm's node order. The counts are updated after every choice.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -13,26 +13,26 @@ use shoal_proto::time::Timestamp;
 use super::node_view::NodeView;
 use super::succession::Succession;
 
-/// Whose tasks are spread.
+/// The service and template for which nodes are ranked.
 #[derive(Debug, Clone, Copy)]
 pub struct Whose {
-    /// The service.
+    /// The service being placed.
     pub service: ServiceId,
-    /// Digest of the template: failures of other contents do not count.
+    /// Digest of the template. Failures of other templates are ignored.
     pub content: Digest,
-    /// Cluster time: old failures do not count.
+    /// Cluster time, for ignoring old failures.
     pub now: Timestamp,
 }
 
 impl Whose {
-    /// Whether none of these tasks is on a node, and few failed there lately.
+    /// Returns whether the node has no replica of the service and no failure penalty.
     #[must_use]
     pub fn is_new_to(&self, view: &NodeView) -> bool {
         view.copies(self.service) == 0 && view.many_failures(self.service, self.content, self.now) == 0
     }
 }
 
-/// The nodes as a tree: one level per preference, the best node first in each leaf.
+/// A decision tree with one level per placement preference. Each leaf is a heap with the best node on top.
 #[derive(Debug, Default)]
 pub struct Tree {
     root: Vertex,
@@ -45,12 +45,12 @@ struct Vertex {
     nodes: BinaryHeap<Reverse<Rank>>,
 }
 
-/// Less is better: many recent failures, copies of the service, all tasks, those that stay, and the id so that it
-/// repeats.
+/// The sort key of a node; lower is better. Compares the failure penalty, the service's replicas, all tasks,
+/// the tasks being replaced elsewhere (more is better), and finally the id, for determinism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     many_failures: usize,
-    /// Without those that go from there.
+    /// Excludes tasks that are being replaced on another node.
     copies: u32,
     copies_of_all: u32,
     going: Reverse<u32>,
@@ -58,7 +58,8 @@ struct Rank {
 }
 
 impl Tree {
-    /// All nodes, suitable or not: those that are not still hold copies that count.
+    /// Builds the tree. `views` should include unsuitable nodes, because their replicas count towards the
+    /// spread.
     #[must_use]
     pub fn of<'v>(
         preferences: &[String],
@@ -77,7 +78,8 @@ impl Tree {
         Self { root }
     }
 
-    /// The best node that `fits`, counted as taken. A node that does not fit is not asked about again.
+    /// Returns the best node that `fits`, and counts one more replica on it. Nodes that do not fit are
+    /// dropped from the tree.
     pub fn choose(&mut self, fits: &mut dyn FnMut(NodeId) -> bool) -> Option<NodeId> {
         self.root.choose(fits)
     }
@@ -144,7 +146,7 @@ impl Vertex {
     }
 }
 
-/// What a node has of a label; a node without it is one with an empty text.
+/// Returns a node's value for a spread label, or the empty string if the label is not set.
 pub(crate) fn value_of<'n>(level: &Subject, node: &'n Node) -> &'n str {
     let value = match level {
         Subject::NodeLabel(name) => node.plan.labels.get(name),

@@ -1,4 +1,4 @@
-//! What the tree of nodes counts, whatever the preferences.
+//! Property tests for the spread tree.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::orchestrator::draft::Draft;
 use crate::scheduler::succession::Succession;
 use crate::scheduler::{Nodes, place};
 
-/// Copies below a vertex, by its nodes; every vertex on the way must say the same.
+/// Returns the replicas under a vertex, and asserts that each vertex's count equals the sum of its children.
 fn copies_below(vertex: &Vertex) -> u32 {
     let here: u32 = vertex.nodes.iter().map(|node| node.0.copies).sum();
     let below: u32 = vertex.branches.values().map(copies_below).sum();
@@ -40,7 +40,7 @@ proptest! {
         for (zone, rack) in &labels {
             let node = fixture.node();
             fixture.edit_node(node, |node| {
-                // Zero stands for a node without the label.
+                // Zero means that the node lacks the label.
                 let named = [("zone", zone), ("rack", rack)].into_iter().filter(|(_, value)| **value > 0);
                 node.plan.labels = named.map(|(name, value)| (name.to_owned(), value.to_string())).collect();
             });
@@ -56,7 +56,7 @@ proptest! {
         let mut tree = Tree::of(&preferences[..levels], whose, views.iter(), &Succession::default());
         prop_assert_eq!(u64::from(copies_below(&tree.root)), tasks);
         for placed in 0..room as u64 {
-            // The first node is full: whatever is asked, the search ends.
+            // The first node never fits. The search must still terminate.
             let chosen = tree.choose(&mut |node| node != nodes[0]);
             prop_assert_eq!(chosen.is_some(), nodes.len() > 1);
             if chosen.is_none() {
@@ -68,7 +68,7 @@ proptest! {
         }
     }
 
-    /// While some node has nothing of the service no tree is grown: it must make no difference.
+    /// The scheduler skips the tree while some node has no replica. That shortcut must not change the result.
     #[test]
     fn tasks_go_where_the_tree_would_send_them(
         running in prop::collection::vec((0_usize..5, 0_usize..3), 0..20),
@@ -82,7 +82,7 @@ proptest! {
             fixture.edit_node(node, |node| node.plan.availability = Availability::Pause);
         }
         let mut template = TaskTemplate::default();
-        // Two have room on a node.
+        // Two tasks fit on each node.
         template.resources.reservations.memory_bytes = 3 << 30;
         let web = fixture.service_with("web", Mode::default(), template);
         let services = [fixture.service("a", 1), fixture.service("b", 1), web];

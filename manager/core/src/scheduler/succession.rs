@@ -1,5 +1,5 @@
-//! A slot with two tasks counts once where tasks are to be even: where the new one is, or will be. A limit per node
-//! counts both, for both are there. Looks only.
+//! Tracks tasks that are being replaced, so that spreading counts a slot with two active tasks once, on the
+//! node of the new task. The per-node replica limit still counts both tasks, because both exist.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,16 @@ use super::node_view::NodeView;
 use crate::orchestrator::draft::Draft;
 use crate::orchestrator::slot::is_open;
 
-/// How many tasks of a service go from each node, because another takes their slot elsewhere.
+/// The number of a service's tasks on each node that are being replaced.
 #[derive(Debug, Clone, Default)]
 pub struct Succession {
-    /// The successor has its place.
+    /// Tasks with a replacement that has a node.
     settled: BTreeMap<NodeId, u32>,
-    /// The successor waits for one.
+    /// Tasks with a replacement that has no node yet.
     waiting: BTreeMap<NodeId, u32>,
 }
 
-/// The node that a task takes its slot from: that of its predecessor, while both are wanted and do not share a place.
+/// Returns the node of the task's predecessor, if both tasks are active and do not share a reservation.
 #[must_use]
 pub fn left_by(draft: &Draft<'_>, task: &Task) -> Option<NodeId> {
     let (old, _) = task.plan.replaces()?;
@@ -29,7 +29,7 @@ pub fn left_by(draft: &Draft<'_>, task: &Task) -> Option<NodeId> {
 }
 
 impl Succession {
-    /// What the stored tasks of a service say, and those of these that were made in this step.
+    /// Counts the service's stored replacements, and those in `successors` that were created in this step.
     #[must_use]
     pub fn of(draft: &Draft<'_>, service: ServiceId, successors: &[TaskId]) -> Self {
         let stored = draft.state.successors_of(service);
@@ -50,33 +50,34 @@ impl Succession {
         found
     }
 
-    /// Whether no task has a successor.
+    /// Returns whether no task is being replaced.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.settled.is_empty() && self.waiting.is_empty()
     }
 
-    /// Whether a successor waits for a place.
+    /// Returns whether any replacement had no node when the counts were taken.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// A successor came into the very place of its predecessor: its slot stays on the node.
+    /// Records that a replacement reused its predecessor's reservation, so the slot remains on `node`.
     pub fn stays(&mut self, node: NodeId) {
         if let Some(waiting) = self.waiting.get_mut(&node) {
             *waiting = waiting.saturating_sub(1);
         }
     }
 
-    /// Slots of the service that are on a node now: one whose new task waits for a place counts where the old one is.
+    /// Returns the number of the service's slots on a node. A slot with an unplaced replacement counts on the
+    /// node of the old task.
     #[must_use]
     pub fn slots(&self, view: &NodeView, service: ServiceId) -> u32 {
         let settled = self.settled.get(&view.id()).copied().unwrap_or_default();
         view.copies(service).saturating_sub(settled)
     }
 
-    /// Tasks that go from a node once their successors run elsewhere.
+    /// Returns the number of tasks that will leave `node` once their replacements run.
     #[must_use]
     pub fn going(&self, node: NodeId) -> u32 {
         let of = |going: &BTreeMap<NodeId, u32>| going.get(&node).copied().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! On which node a slot counts while one task takes it from another.
+//! Tests on which node a slot counts while its task is being replaced.
 
 use shoal_proto::reason::Reason;
 use shoal_proto::task::{DesiredState, Task, TaskState};
@@ -21,7 +21,7 @@ fn a_slot_with_two_tasks_counts_once_where_the_newest_has_its_place() {
     };
     fixture.task_with(web, 1, Some(other), |task| follows(task, old[0]));
     fixture.task_with(web, 2, None, |task| follows(task, old[1]));
-    // One that takes its predecessor's very place leaves nothing.
+    // A replacement that reuses its predecessor's reservation vacates no node.
     fixture.task_with(web, 3, Some(one), |task| {
         follows(task, old[2]);
         task.plan.inherits = Some(old[2]);

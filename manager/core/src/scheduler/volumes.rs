@@ -1,5 +1,7 @@
-//! Where the data of named local volumes binds a task to. Data never starts empty on another node unasked.
-//! Looks only; the volume objects are made when a task is placed.
+//! Pins tasks to the nodes that hold their named local volumes.
+//!
+//! A slot never starts with an empty volume on another node unless an operator requests it. This module only
+//! reads; volume records are created when a task is placed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +15,7 @@ use crate::orchestrator::draft::Draft;
 use crate::orchestrator::evict::is_lost;
 use crate::state::State;
 
-/// Kinds of file systems that a `local` volume mounts from elsewhere: their data is on no node.
+/// File system types with which a `local` volume mounts remote storage. Such volumes do not pin a task.
 const REMOTE_KINDS: [&str; 8] = [
     "nfs",
     "nfs4",
@@ -25,7 +27,7 @@ const REMOTE_KINDS: [&str; 8] = [
     "9p",
 ];
 
-/// Names of the volumes whose data lives on the node that runs the task.
+/// Returns the names of the template's volumes that store their data on the task's node.
 pub fn node_bound(template: &TaskTemplate) -> impl Iterator<Item = &str> {
     template
         .container
@@ -48,14 +50,17 @@ pub fn node_bound(template: &TaskTemplate) -> impl Iterator<Item = &str> {
         })
 }
 
-/// Whether two tasks of this template must not work at once on what the node holds.
+/// Returns whether two tasks of this template must not run at once: it has a node-bound volume and any
+/// writable mount.
 #[must_use]
 pub fn is_exclusive(template: &TaskTemplate) -> bool {
     template.container.mounts.iter().any(|mount| !mount.read_only) && node_bound(template).next().is_some()
 }
 
-/// Where the data of a slot is. Of a node that was removed or is lost, that is where a backup was brought since, if
-/// anywhere: another volume of that name may have begun with nothing.
+/// Returns the node that holds a slot's data.
+///
+/// If that node is lost or removed, returns the node to which a backup has since been restored, if any. Other
+/// volumes of the same name are ignored, because they may have started empty.
 #[must_use]
 pub fn home_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Option<NodeId> {
     let home = slot.home?;
@@ -86,7 +91,8 @@ pub fn home_of(state: &State, slot: &Slot, template: &TaskTemplate) -> Option<No
         .or((!is_abandoned).then_some(home))
 }
 
-/// The volumes on a node that a replicated service or job still needs, with the names of those services.
+/// Returns the volumes on a node that a replicated service or job still needs, mapped to the name of that
+/// service.
 #[must_use]
 pub fn needed_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
     let held: BTreeSet<&str> = state
@@ -121,7 +127,8 @@ pub fn needed_on(state: &State, node: NodeId) -> BTreeMap<&str, &str> {
     needed
 }
 
-/// A volume of the template that is being copied from or to `node`, or between any nodes if `node` is `None`.
+/// Returns a volume of the template that is being copied from or to `node`, or between any nodes if `node` is
+/// `None`.
 #[must_use]
 pub fn moving<'t>(state: &State, template: &'t TaskTemplate, node: Option<NodeId>) -> Option<&'t str> {
     node_bound(template).find(|name| {
@@ -130,7 +137,7 @@ pub fn moving<'t>(state: &State, template: &'t TaskTemplate, node: Option<NodeId
     })
 }
 
-/// Where the task may go because of its data.
+/// Returns the nodes to which a task's volumes restrict it.
 #[must_use]
 pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Binding {
     if node_bound(template).next().is_none() {
@@ -156,10 +163,10 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Bindi
             None => holders(draft, &volumes, task.plan.service, was),
         };
         if nodes.is_empty() {
-            // What is nowhere yet begins where the slot has its other data.
+            // A new volume is created on the node that has the slot's other volumes.
             nodes.extend(home);
         }
-        // Who reads it can do more with a node that is there.
+        // Prefer to name a node that still exists, which is more useful in a message.
         let there = nodes.iter().find(|node| draft.state.node(**node).is_some());
         let holder = *there.or(nodes.first())?;
         Some(Held {
@@ -176,8 +183,9 @@ pub fn binding(draft: &Draft<'_>, template: &TaskTemplate, task: &Task) -> Bindi
     }
 }
 
-/// Nodes that hold a volume and may give it to a slot that had its data on `was`. None where other slots of its service
-/// have it all: each has its own.
+/// Returns the nodes with a copy of a volume that a slot may use. `was` is the slot's previous volume node.
+///
+/// Each slot has its own copy, so copies that belong to other slots of the service are excluded.
 fn holders(
     draft: &Draft<'_>,
     volumes: &[(NodeId, ServiceId)],

@@ -1,4 +1,4 @@
-//! Where its data binds a task to, also when that is on two nodes, or its node has gone.
+//! Tests for volume pinning, including volumes on different nodes and on lost or removed nodes.
 
 use shoal_proto::id::{NodeId, ServiceId, TaskId};
 use shoal_proto::node::Node;
@@ -13,7 +13,7 @@ use crate::orchestrator::draft::Draft;
 use crate::scheduler::Nodes;
 use crate::scheduler::filter::Request;
 
-/// A cluster with a service of one task that waits for a place and mounts these volumes.
+/// Creates three nodes and a service with one pending task that mounts these volumes.
 fn bed(volumes: &[&str]) -> (Fixture, [NodeId; 3], (ServiceId, TaskId)) {
     let mut fixture = Fixture::new();
     let nodes = [fixture.node(), fixture.node(), fixture.node()];
@@ -24,14 +24,14 @@ fn bed(volumes: &[&str]) -> (Fixture, [NodeId; 3], (ServiceId, TaskId)) {
     (fixture, nodes, (db.0, task))
 }
 
-/// A volume is on a node from now on.
+/// Records a volume on a node.
 fn hold(fixture: &mut Fixture, service: ServiceId, name: &str, node: NodeId) {
     fixture.now = fixture.now + 1_000;
     let id = fixture.ids.volume(fixture.now);
     fixture.put(Volume::new(id, name, node, service));
 }
 
-/// The same, with the files of a backup.
+/// Records a volume on a node as restored from a backup.
 fn restore(fixture: &mut Fixture, service: ServiceId, name: &str, node: NodeId) {
     fixture.now = fixture.now + 1_000;
     let id = fixture.ids.volume(fixture.now);
@@ -41,13 +41,13 @@ fn restore(fixture: &mut Fixture, service: ServiceId, name: &str, node: NodeId) 
     });
 }
 
-/// The slot's data is there.
+/// Pins the task's slot to a node.
 fn settle(fixture: &mut Fixture, task: TaskId, node: NodeId) {
     let plan = fixture.read(task).plan;
     fixture.home((plan.service, plan.revision), 1, node);
 }
 
-/// Nodes that would take the task.
+/// Returns the nodes that pass the filters for the task.
 fn places(fixture: &Fixture, task: TaskId) -> Vec<NodeId> {
     let mut ids = IdSource::from_seed(1);
     let draft = Draft::new(&fixture.state, &mut ids, fixture.now);
@@ -90,7 +90,7 @@ fn a_volume_that_comes_later_is_looked_up_although_the_slot_has_its_place() {
 fn data_that_was_brought_back_since_its_node_was_lost_counts() {
     let (mut fixture, [one, other, third], (db, task)) = bed(&["data"]);
     hold(&mut fixture, db, "data", one);
-    // Left over from a slot that is gone.
+    // A leftover volume from a removed slot.
     hold(&mut fixture, db, "data", third);
     settle(&mut fixture, task, one);
     assert_eq!(places(&fixture, task), [one]);
@@ -109,7 +109,7 @@ fn data_that_was_brought_back_since_its_node_was_lost_counts() {
 #[test]
 fn data_of_a_node_that_was_removed_is_where_it_was_brought_back_and_never_empty_elsewhere() {
     let (mut fixture, [one, other, third], (db, task)) = bed(&["data"]);
-    // From where it was brought to the first node.
+    // An old copy, from which the data was brought to the first node.
     hold(&mut fixture, db, "data", third);
     hold(&mut fixture, db, "data", one);
     settle(&mut fixture, task, one);

@@ -1,5 +1,5 @@
-//! Which of the tasks that wait for a place are worth another try: most of what happens helps none of them. Looks only,
-//! and leaves out nobody of whom that is not certain.
+//! Selects the pending tasks to retry, because most changes help none of them. The selection is conservative:
+//! a task is skipped only if it certainly still does not fit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,17 +12,17 @@ use super::filter::{Binding, Request};
 use super::heir::Heir;
 use crate::orchestrator::draft::Draft;
 
-/// What happened since a task found no place, while every node and every volume stayed what it was.
+/// The changes since the last placement attempt. Valid only if no node or volume has changed.
 #[derive(Debug)]
 pub struct News<'n> {
-    /// Services of which anything changed.
+    /// Services with any change.
     pub services: &'n BTreeSet<ServiceId>,
-    /// Nodes on which some task gave back room, a port or a thing, or counts no longer.
+    /// Nodes on which a task released its reservation or stopped counting as a replica.
     pub gained: &'n BTreeSet<NodeId>,
 }
 
-/// Those of whose own service something changed, those that one of these nodes might take now, and those that lacked
-/// something else than a node.
+/// Returns the pending tasks to retry: those of a changed service, those that may fit on a node with freed
+/// capacity, and those that are pending for a reason other than `NoSuitableNode`.
 #[must_use]
 pub fn worth_trying(
     draft: &Draft<'_>,
@@ -44,7 +44,8 @@ pub fn worth_trying(
         .collect()
 }
 
-/// Whether one of these nodes would take a task, whatever binds it elsewhere. Told once for all that ask the same.
+/// Returns whether a task fits on one of the `gained` nodes, ignoring volume bindings. Caches the result for
+/// identical requests.
 fn might_be_taken(
     draft: &Draft<'_>,
     nodes: &Nodes,

@@ -1,4 +1,4 @@
-//! Who is tried again, and who would only be refused once more.
+//! Tests for the selection of pending tasks to retry.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::ids::IdSource;
 use crate::orchestrator::draft::Draft;
 use crate::scheduler::Nodes;
 
-/// A task that found no node, of a service that asks for so much.
+/// Creates a service with this memory reservation and constraint, and one task that found no node.
 fn waits(fixture: &mut Fixture, name: &str, gib: u64, constraint: Option<&str>) -> (ServiceId, TaskId) {
     let mut template = TaskTemplate::default();
     template.resources.reservations.memory_bytes = gib << 30;

@@ -1,5 +1,5 @@
-//! Which services a service may wait for: those that are there, and none that waits for it. And in which order several are
-//! made, so that each finds what it waits for.
+//! Validates `depends_on` and sorts services by their dependencies. Required dependencies must exist, and
+//! cycles are rejected.
 
 use std::collections::BTreeSet;
 
@@ -9,27 +9,28 @@ use shoal_proto::update::{Approval, RolloutState};
 
 use crate::state::{State, fold_name};
 
-/// Why a service cannot wait for another.
+/// An invalid `depends_on` list.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DependencyError {
-    /// No such service.
+    /// A required dependency does not exist.
     #[error("it depends on {0}, which does not exist: create that first, or make the dependency optional")]
     Missing(String),
-    /// One is named twice.
+    /// A dependency is listed twice.
     #[error("it depends on {0} twice: name it once, with one condition")]
     Twice(String),
-    /// More than anybody needs.
+    /// The list exceeds the maximum length.
     #[error("it depends on {0} services: at most {DEPENDENCIES_MAX} are possible")]
     TooMany(usize),
-    /// None of them could ever begin.
+    /// The dependencies form a cycle, so none of the services could start.
     #[error("these wait for each other: {0}: take one of the dependencies away")]
     Cycle(String),
 }
 
-/// Checks what a service is to wait for. What it waited for before may be gone since: that is no mistake of this change.
+/// Validates the dependencies in `spec`. A dependency that `before` already had may be missing, because this
+/// change did not introduce it.
 ///
 /// # Errors
-/// As [`DependencyError`] says.
+/// See [`DependencyError`].
 pub fn check(state: &State, before: Option<&Service>, spec: &ServiceSpec) -> Result<(), DependencyError> {
     let (name, wanted) = (&spec.name, &spec.settings.depends_on);
     let before = before.map_or(&[][..], |before| &before.settings.depends_on);
@@ -52,13 +53,14 @@ pub fn check(state: &State, before: Option<&Service>, spec: &ServiceSpec) -> Res
     }
 }
 
-/// A service's name, and what it depends on.
+/// A service's name and its dependencies.
 pub type Node<'a> = (&'a str, &'a [Dependency]);
 
-/// The places of the services in the order in which they are made: each after those among them that it waits for.
+/// Returns the indices of `services` in topological order, dependencies first. Dependencies outside
+/// `services` are ignored.
 ///
 /// # Errors
-/// When some wait for each other.
+/// Fails if the dependencies form a cycle.
 pub fn in_order(services: &[Node<'_>]) -> Result<Vec<usize>, DependencyError> {
     let mut rest: Vec<usize> = (0..services.len()).collect();
     let mut order = Vec::with_capacity(rest.len());
@@ -79,7 +81,8 @@ pub fn in_order(services: &[Node<'_>]) -> Result<Vec<usize>, DependencyError> {
     Ok(order)
 }
 
-/// What a service waits for that gets another content: dependencies that change, too, or that it still waited for.
+/// Returns the dependencies that a template update must wait for: those that are still being deployed, and
+/// those that the service was already waiting for.
 #[must_use]
 pub(super) fn of_update(state: &State, before: &Service, settings: &ServiceSettings) -> Vec<Dependency> {
     let changes = |one: &Dependency| {
@@ -88,7 +91,8 @@ pub(super) fn of_update(state: &State, before: &Service, settings: &ServiceSetti
             let rolls = other.rollout.as_ref().is_some_and(|rollout| {
                 rollout.state == RolloutState::Running || rollout.approval == Approval::Awaited
             });
-            // One that never ran everywhere is still on its way; one that did and is ill now is no reason to wait.
+            // A dependency without a good revision is still starting. One that had a good revision and is
+            // unhealthy now does not block the update.
             rolls || !other.waits_for.is_empty() || other.good_revision.is_none()
         })
     };
@@ -99,7 +103,7 @@ pub(super) fn of_update(state: &State, before: &Service, settings: &ServiceSetti
         .collect()
 }
 
-/// What is left to wait for when the settings change and the content does not.
+/// Returns the unmet dependencies that remain after a change of the settings alone.
 #[must_use]
 pub(super) fn of_settings(before: &Service, settings: &ServiceSettings) -> Vec<Dependency> {
     let wanted = settings.depends_on.iter();
@@ -122,7 +126,7 @@ fn live<'a>(state: &'a State, name: &str) -> Option<&'a Service> {
     found.filter(|found| found.removed_at.is_none())
 }
 
-/// From the service over those that it waits for back to itself.
+/// Returns a dependency path from the service `name` back to itself, if one exists.
 fn trail(state: &State, name: &str, wanted: &[Dependency]) -> Option<Vec<String>> {
     let next = |trail: &[String], all: &[Dependency]| -> Vec<Vec<String>> {
         let longer = all
@@ -144,7 +148,7 @@ fn trail(state: &State, name: &str, wanted: &[Dependency]) -> Option<Vec<String>
     None
 }
 
-/// A circle among services of which each waits for another one.
+/// Returns a cycle among `waiting`, in which every service depends on another.
 fn circle<'a>(waiting: &[Node<'a>]) -> Vec<&'a str> {
     let mut trail: Vec<Node<'a>> = waiting.iter().copied().take(1).collect();
     while let Some((_, others)) = trail.last() {

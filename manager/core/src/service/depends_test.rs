@@ -1,4 +1,4 @@
-//! Who may wait for whom, and in which order services are made.
+//! Tests for dependency validation and ordering.
 
 use shoal_proto::dependency::{Condition, Dependency};
 use shoal_proto::service::{ServiceSettings, ServiceSpec, TaskTemplate};

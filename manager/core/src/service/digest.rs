@@ -1,12 +1,14 @@
-//! What two templates are compared by. A field that says nothing is left out of the bytes, so a template that was stored
-//! before a field existed keeps its digest: without that, each new field would roll every service of every cluster.
+//! Computes the digest by which task templates are compared.
+//!
+//! Fields with an empty or zero value are not hashed, so a template stored before a field existed keeps its
+//! digest. Otherwise every new field would trigger a rolling update of every service.
 
 mod bytes;
 
 use shoal_proto::digest::Digest;
 use shoal_proto::service::TaskTemplate;
 
-/// Digest of a template: equal digests mean equal tasks.
+/// Returns the digest of a template. Templates with equal digests produce identical tasks.
 #[must_use]
 pub fn content_digest(template: &TaskTemplate) -> Digest {
     Digest::of(&bytes::of(template))

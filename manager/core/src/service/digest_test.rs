@@ -1,4 +1,4 @@
-//! Equal templates, and only those, have equal digests, in this version as in those before it.
+//! Tests that template digests are unique and stable across versions.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,8 @@ use shoal_proto::service::TaskTemplate;
 
 use super::{bytes, content_digest};
 
-/// As the first version with this digest stored it. Never add a field here: what is missing is what old clusters lack.
+/// A template as stored by the first version that used this digest. Never add fields: old clusters do not
+/// have them.
 const STORED: &str = r#"{
   "container": {
     "image": "nginx:1.27", "image_digest": null, "entrypoint": null, "command": ["nginx", "-g"], "env": ["A=1"],
@@ -34,7 +35,7 @@ const STORED: &str = r#"{
   "force_update": 0
 }"#;
 
-/// Another number here means that an upgrade of the managers replaces every task of every cluster.
+/// If this value changes, upgrading the managers replaces every task in every cluster.
 const DIGEST: &str = "sha256:ff5e0b527739708079522ba3443aaafc815aa1a00ecbb16d8c99a8e314fe74ba";
 
 fn stored() -> TaskTemplate {
@@ -57,13 +58,13 @@ fn whatever_differs_has_another_digest() {
         |_| {},
         |t| t.force_update = 1,
         |t| t.container.privileged = true,
-        // What is asked for as empty is not what is not asked for.
+        // An explicitly empty value differs from an unset one.
         |t| t.container.entrypoint = Some(Vec::new()),
         |t| t.container.init = Some(false),
         |t| t.container.stop_grace_ms = None,
         |t| t.container.health = None,
         |t| t.log_driver = None,
-        // The same words in other places.
+        // The same strings in different fields or with different boundaries.
         |t| t.container.user = Some("x".to_owned()),
         |t| t.container.dir = Some("x".to_owned()),
         |t| t.container.env = vec!["A=1".to_owned(), String::new()],

@@ -1,5 +1,7 @@
-//! What a service asks for that the cluster cannot give as it is now. It is no mistake, since nodes may come and labels
-//! change; but whoever asks should hear it at once, and not wonder why tasks wait.
+//! Admission warnings for a service spec that the cluster cannot satisfy at present.
+//!
+//! These are not errors, because nodes may join and labels may change. They are returned with the response so
+//! that the operator knows immediately why tasks stay pending.
 
 use std::sync::Arc;
 
@@ -11,11 +13,11 @@ use crate::scheduler::explain::tally;
 use crate::scheduler::filter::{Request, availability};
 use crate::state::State;
 
-/// One sentence for each thing, most serious first.
+/// Returns the warnings for a service, one sentence each, most serious first.
 #[must_use]
 pub fn doubts(state: &State, settings: &ServiceSettings, template: &TaskTemplate) -> Vec<String> {
     let request = Request::of_anyone(template);
-    // One that is silent comes back.
+    // Count nodes that are not ready, because they are expected to return.
     let takes = |node: &&Arc<Node>| matches!(availability(node), None | Some(Obstacle::NotReady));
     let nodes: Vec<_> = state.nodes().filter(takes).collect();
     let obstacles: Vec<_> = nodes
@@ -32,7 +34,8 @@ pub fn doubts(state: &State, settings: &ServiceSettings, template: &TaskTemplate
     warnings.into_iter().flatten().collect()
 }
 
-/// Nodes do not report their cgroup driver, so this is a warning and not a placement filter.
+/// Warns about a cgroup parent that is not a systemd slice. Nodes do not report their cgroup driver, so this
+/// cannot be a placement filter.
 fn cgroup_parent(template: &TaskTemplate) -> Option<String> {
     let parent = &template.container.engine.cgroup_parent;
     (!parent.is_empty() && !parent.ends_with(".slice")).then(|| {
@@ -43,7 +46,7 @@ fn cgroup_parent(template: &TaskTemplate) -> Option<String> {
     })
 }
 
-/// A port of the node is had by one task of it.
+/// Warns if a service with a fixed host port has more replicas than suitable nodes.
 fn ports(settings: &ServiceSettings, template: &TaskTemplate, nodes: usize) -> Option<String> {
     let Mode::Replicated { replicas } = settings.mode else {
         return None;
@@ -59,7 +62,8 @@ fn ports(settings: &ServiceSettings, template: &TaskTemplate, nodes: usize) -> O
     })
 }
 
-/// With all of them needed none could ever be replaced, so one at a time may go.
+/// Warns if `min_available` has no effect or is too high. If all replicas were required, none could be
+/// replaced, so one at a time is allowed to stop.
 fn kept_running(settings: &ServiceSettings) -> Option<String> {
     let asked = settings.min_available;
     match settings.mode {

@@ -1,11 +1,12 @@
-//! When a job begins anew: with every change of its template, and with a change of what counts as done. Said at once, with
-//! the change itself, so that nobody who waits takes an older outcome for the new one.
+//! Resets a job's status when its revision, mode or restart policy changes. The reset is part of the same
+//! write as the change, so a waiting client cannot mistake the old result for the new one.
 
 use shoal_proto::job::JobStatus;
 use shoal_proto::service::Service;
 use shoal_proto::time::Timestamp;
 
-/// Marks a job as running where something differs that its outcome depends on; it is never rolled.
+/// Marks a job as running if it is new or if a change affects its result. Also clears the rollout, because
+/// jobs have no rolling updates.
 pub(super) fn begin(service: &mut Service, before: Option<&Service>, now: Timestamp) {
     if !service.settings.mode.is_job() {
         return;

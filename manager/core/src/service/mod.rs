@@ -1,5 +1,14 @@
-//! What an operator may do to a service, as groups to propose: the API only translates, and decides nothing itself.
-//! Settings change in place; a template makes a revision; the leader follows.
+//! Plans operator requests on services. Each operation validates the request and returns a group of changes
+//! to propose. The API layer only translates requests and makes no decisions.
+//!
+//! A service spec has two parts:
+//!
+//! - The *settings*, such as the replica count, labels and update policy, change in place and replace no
+//!   task.
+//! - The *template* describes the tasks. A template with a different digest creates a new immutable revision
+//!   and starts a rollout.
+//!
+//! No operation here touches tasks. The orchestrator reconciles them once the change is committed.
 
 pub mod depends;
 mod digest;
@@ -21,24 +30,24 @@ use crate::state::Group;
 pub use digest::content_digest;
 pub use doubts::doubts;
 
-/// A change of a service, ready to be proposed.
+/// A planned change to a service, ready to be proposed.
 #[derive(Debug, Clone)]
 pub struct Planned {
-    /// The service as it will be.
+    /// The service after the change.
     pub service: Service,
-    /// What to propose: guarded by the version the service was read at.
+    /// The changes to propose, guarded by the service version that was read.
     pub group: Group,
     /// Whether tasks will be replaced.
     pub effect: Effect,
 }
 
-/// What a change does to the tasks.
+/// The effect of a change on a service's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// Nothing: the service is as asked for.
+    /// The service already matches the request.
     Unchanged,
-    /// Settings only: no task is replaced.
+    /// Only settings change, so no task is replaced.
     Settings,
-    /// Another content: a rollout begins.
+    /// The revision or the rollout changes.
     Rollout,
 }

@@ -1,5 +1,6 @@
-//! What gives away the node a task runs on, and whether the cluster lets services ask for it. Looks at what is about to be
-//! made: what runs is nobody's business here, and the way back to it is never held up.
+//! Enforces the cluster's policy on privileged templates, which give a task control over its node.
+//!
+//! Only new templates are checked. Running services and rollbacks are never blocked.
 
 use shoal_proto::cluster::Privileged;
 use shoal_proto::container::{ContainerSpec, MountKind};
@@ -9,9 +10,10 @@ use shoal_proto::service::{NetworkTarget, TaskTemplate};
 use super::refusal::ReviseError;
 use crate::state::State;
 
-/// Capabilities with which a process leaves its container.
+/// Capabilities that allow a process to escape its container.
 const CAPABILITIES: [&str; 5] = ["ALL", "SYS_ADMIN", "SYS_MODULE", "SYS_RAWIO", "DAC_READ_SEARCH"];
-/// Paths of the host that hold the whole of it, or the socket of the Engine or of a daemon of ours, which is as good.
+/// Host paths that give full access to the host: its root (the empty string), and paths that contain the
+/// socket of the Engine or of a Shoal daemon.
 const PATHS: [&str; 9] = [
     "",
     "/var",
@@ -24,7 +26,7 @@ const PATHS: [&str; 9] = [
     "/var/lib/shoal",
 ];
 
-/// Refuses a template that gives away its node, where the cluster's rules say so.
+/// Rejects a privileged template unless the cluster's policy allows it.
 pub(super) fn check(state: &State, service: &str, template: &TaskTemplate) -> Result<(), ReviseError> {
     if state.cluster_spec().privileged == Privileged::Allow {
         return Ok(());
@@ -37,7 +39,7 @@ pub(super) fn check(state: &State, service: &str, template: &TaskTemplate) -> Re
     })
 }
 
-/// The first key, as a Compose file has it, that gives a task more than its container.
+/// Returns the first privileged option in a template, in Compose file syntax.
 fn given_away(template: &TaskTemplate) -> Option<String> {
     let container = &template.container;
     let engine = &container.engine;
@@ -45,7 +47,7 @@ fn given_away(template: &TaskTemplate) -> Option<String> {
         .networks
         .iter()
         .any(|used| used.network == NetworkTarget::Host);
-    // Among them are those by which a process of the host can be started.
+    // This unmasks kernel paths through which a container can start a process on the host.
     let all_paths = container
         .security_opt
         .iter()
@@ -82,7 +84,7 @@ fn path(container: &ContainerSpec) -> Option<String> {
     container.mounts.iter().find_map(|mount| {
         let source = match &mount.kind {
             MountKind::Bind { source, .. } => source,
-            // A volume may be a folder of the host by another name.
+            // A volume can bind a host directory through its `device` option.
             MountKind::Volume { driver_options, .. } => driver_options.get("device")?,
             MountKind::Tmpfs { .. } | MountKind::Image { .. } => return None,
         };
@@ -90,7 +92,8 @@ fn path(container: &ContainerSpec) -> Option<String> {
     })
 }
 
-/// Whether a path is one of those, or may become one where it is filled in: only a service's own labels hold slashes.
+/// Returns whether a path is in `PATHS`, or could be after its placeholders are rendered. Only label
+/// placeholders can expand to text with slashes.
 fn leads_out(source: &str) -> bool {
     let written = source.split("{{").next().unwrap_or_default();
     let is_open = written.len() < source.len();
@@ -99,7 +102,7 @@ fn leads_out(source: &str) -> bool {
     PATHS.contains(&plain.as_str()) || source.contains(".Labels") || (is_open && PATHS.iter().any(begins))
 }
 
-/// Without empty parts, `.` and `..`, and without a slash at the end.
+/// Normalizes a path by resolving `.` and `..` and removing repeated and trailing slashes.
 fn plain(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/') {

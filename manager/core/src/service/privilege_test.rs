@@ -1,4 +1,4 @@
-//! A cluster that refuses what gives away its nodes names the key, and leaves alone what runs.
+//! Tests that the privilege policy names the offending option and does not affect existing services.
 
 use shoal_proto::cluster::{Cluster, Privileged};
 use shoal_proto::container::{Mount, MountKind};
@@ -26,7 +26,7 @@ fn bind(source: &str) -> Mount {
 
 type Change = fn(&mut TaskTemplate);
 
-/// The same paths by other names.
+/// Indirect ways to mount the sensitive paths.
 const DETOURS: [(&str, Change); 5] = [
     ("volumes: //var/run/./docker.sock", |t| {
         t.container.mounts = vec![bind("//var/run/./docker.sock")];
@@ -128,7 +128,7 @@ fn a_cluster_that_refuses_leaves_alone_what_is_there() {
         "service \"other\" asks for privileged: true, which gives away its node, and this cluster refuses that: take it \
          out, or allow it with `shoal cluster update --privileged allow`"
     );
-    // The same content again, with other settings, gives nothing away that is not given already.
+    // Changing only the settings grants no new privilege.
     spec.settings.labels.insert("a".to_owned(), "b".to_owned());
     let mut updated = |spec: &ServiceSpec| {
         let done = fixture.asked("ann", |request| update(request, id, spec.clone()));

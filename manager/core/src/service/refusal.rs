@@ -1,4 +1,4 @@
-//! Why a change of a service is refused, in the words that the operator reads.
+//! The error type for changes to a service. Its messages are shown to the operator.
 
 use shoal_proto::id::ServiceId;
 
@@ -9,64 +9,64 @@ use super::validate::SpecError;
 use crate::allocator::NetworkFull;
 use crate::allocator::port::PortError;
 
-/// Why a change of a service is refused.
+/// The reason why a change to a service was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReviseError {
-    /// The specification is not valid.
+    /// The spec is invalid.
     #[error(transparent)]
     Spec(#[from] SpecError),
-    /// It names something that is not there.
+    /// The template refers to a network, secret or config that it cannot use.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
-    /// A port cannot be had.
+    /// A published port cannot be allocated.
     #[error(transparent)]
     Port(#[from] PortError),
-    /// A network has no address left for its virtual IP.
+    /// A network has no free address for the service's virtual IP.
     #[error(transparent)]
     Network(#[from] NetworkFull),
-    /// The name is used.
+    /// Another service has this name.
     #[error("a service named {0:?} exists already: update it, or choose another name")]
     NameUsed(String),
-    /// No such service, or only its tasks remain.
+    /// The service does not exist or is being removed.
     #[error("service {0} does not exist or was removed")]
     Gone(ServiceId),
-    /// The cluster's rules do not let services have that.
+    /// The cluster's policy forbids a privileged option in the template.
     #[error(
         "service {service:?} asks for {key}, which gives away its node, and this cluster refuses that: take it out, or \
          allow it with `shoal cluster update --privileged allow`"
     )]
     Privileged {
-        /// The service.
+        /// The service's name.
         service: String,
-        /// The key of a Compose file, with its value where that matters.
+        /// The option in Compose file syntax, with its value where relevant.
         key: String,
     },
-    /// Nothing to go back to.
+    /// There is no earlier revision to roll back to.
     #[error("service {0:?} has no revision before this one to roll back to")]
     NoPrevious(String),
-    /// No such number.
+    /// The requested revision does not exist.
     #[error("service {name:?} has no revision {number}: see its history")]
     NoRevision {
-        /// The service.
+        /// The service's name.
         name: String,
-        /// What was asked for.
+        /// The requested revision number.
         number: u64,
     },
-    /// It runs that already.
+    /// The requested revision has the same template as the current one.
     #[error("service {name:?} wants the content of revision {number} already")]
     SameContent {
-        /// The service.
+        /// The service's name.
         name: String,
-        /// What was asked for.
+        /// The requested revision number.
         number: u64,
     },
-    /// It cannot wait for another service.
+    /// The `depends_on` list is invalid.
     #[error(transparent)]
     Dependency(#[from] DependencyError),
-    /// Its rollout cannot be told that.
+    /// The rollout's state does not allow the requested action.
     #[error(transparent)]
     Steer(#[from] SteerError),
-    /// Only replicated services have a number of replicas.
+    /// The service's mode has no replica count.
     #[error("service {0:?} is not replicated and cannot be scaled")]
     NotReplicated(String),
 }

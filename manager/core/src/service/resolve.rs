@@ -1,5 +1,8 @@
-//! Names inside a template become ids when a revision is made: a revision never means something else later.
-//! What has an id already keeps it, so that objects made in the same transaction can be named by their ids.
+//! Resolves the network, secret and config names in a template to ids when a revision is created, so the
+//! revision's meaning never changes.
+//!
+//! References that already have an id are kept. This lets a template refer to objects created in the same
+//! transaction.
 
 use shoal_proto::content::ContentVersion;
 use shoal_proto::id::{NetworkId, VersionId};
@@ -10,30 +13,30 @@ use shoal_proto::service::{NetworkTarget, NetworkUse, ServiceSettings, TaskTempl
 use crate::allocator::address::networks_of;
 use crate::state::{Group, Guard, ObjectKey, State, fold_name};
 
-/// A name that nobody holds.
+/// A reference in a template that cannot be resolved.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ResolveError {
-    /// No such network.
+    /// The network does not exist.
     #[error("network {0:?} does not exist: create it first, or name another")]
     Network(String),
-    /// Nobody asks for this one.
+    /// The ingress network was named explicitly. Services are attached to it automatically.
     #[error(
         "network {INGRESS_NAME} is the cluster's own, services are put on it where they need it: leave it out"
     )]
     Ingress,
-    /// No such secret.
+    /// The secret does not exist.
     #[error("secret {0:?} does not exist: create it first, or name another")]
     Secret(String),
-    /// No such config.
+    /// The config does not exist.
     #[error("config {0:?} does not exist: create it first, or name another")]
     Config(String),
 }
 
-/// Gives every network, secret and config of a template its id and, to contents, the current version. Puts it on the
-/// cluster's own network where it needs that.
+/// Resolves each network, secret and config in a template to its id, and pins secrets and configs to their
+/// current version. Attaches the ingress network if needed.
 ///
 /// # Errors
-/// The first name that nobody holds.
+/// Fails on the first name that cannot be resolved.
 pub fn resolve(
     state: &State,
     template: &mut TaskTemplate,
@@ -78,8 +81,9 @@ pub fn resolve(
     Ok(())
 }
 
-/// Puts a template on the cluster's own network if it is on no other, or publishes ports and is on internal ones alone,
-/// and else takes it off. One that shares its host's network, or has none, stays as it is.
+/// Attaches a template to the ingress network if it has no other network, or if it publishes ports and has
+/// only internal networks. Detaches it otherwise. Templates with network mode `host` or `none` are never
+/// attached.
 pub fn put_on_ingress(state: &State, template: &mut TaskTemplate, settings: &ServiceSettings) {
     let ingress = NetworkTarget::Cluster(ingress_network());
     template.networks.retain(|used| used.network != ingress);
@@ -99,7 +103,7 @@ pub fn put_on_ingress(state: &State, template: &mut TaskTemplate, settings: &Ser
     }
 }
 
-/// Guards a group by everything a template uses: none of it may go before the revision is there.
+/// Adds guards that every network, secret and config in the template still exists when the group is applied.
 pub fn guard_uses(group: &mut Group, template: &TaskTemplate) {
     for used in &template.networks {
         if let NetworkTarget::Cluster(id) = &used.network {
@@ -114,7 +118,7 @@ pub fn guard_uses(group: &mut Group, template: &TaskTemplate) {
     }
 }
 
-/// Whether a name is free among services.
+/// Returns whether no service has this name, ignoring case.
 #[must_use]
 pub fn is_free(state: &State, name: &str) -> bool {
     state.named(Kind::Service, &fold_name(name)).is_none()

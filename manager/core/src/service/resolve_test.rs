@@ -1,4 +1,4 @@
-//! Who is put on the cluster's own network, and that nobody asks for it.
+//! Tests for the automatic attachment to the ingress network.
 
 use shoal_proto::id::NetworkId;
 use shoal_proto::network::ingress_network;
@@ -9,7 +9,7 @@ use crate::allocator::address::networks_of;
 use crate::allocator::subnet;
 use crate::fixture::Fixture;
 
-/// With the cluster's own network, one with a way out, and an internal one.
+/// Creates the ingress network, a network with external access, and an internal network.
 fn house() -> (Fixture, NetworkId, NetworkId) {
     let mut fixture = Fixture::new();
     let own = subnet::ingress(fixture.state.cluster_spec()).unwrap();

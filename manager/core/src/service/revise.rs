@@ -1,5 +1,6 @@
-//! Create, update, roll back, scale, move and remove a service: from what was asked to what to propose.
-//! Nothing is written here, and no task is touched: the leader does that when it sees the service.
+//! Plans the creation, update, rollback, scaling and removal of a service.
+//!
+//! Each function returns the changes to propose. None of them writes to the state or changes a task.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,32 +24,32 @@ use crate::ids::IdSource;
 use crate::orchestrator::depends::has_run;
 use crate::state::{Group, State};
 
-/// Who asks, when, and whence new ids come.
+/// The context of a request to change a service.
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// The state as it is.
+    /// The state to plan against.
     pub state: &'a State,
-    /// Source of ids.
+    /// Source of ids for new objects.
     pub ids: &'a mut IdSource,
     /// Cluster time.
     pub now: Timestamp,
-    /// The operator's name, kept with the settings it writes.
+    /// The operator's name, recorded with each setting that the request changes.
     pub writer: &'a str,
 }
 
-/// What a rollback takes back.
+/// The parts of a service that a rollback restores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RollbackScope {
-    /// The content only.
+    /// Only the template.
     Content,
-    /// The settings before the last update, too.
+    /// The template, and the settings from before the last update.
     ContentAndSettings,
 }
 
-/// A new service.
+/// Plans the creation of a service.
 ///
 /// # Errors
-/// Whatever is wrong with the specification, a name that is used, and a port that is taken.
+/// Fails if the spec is invalid or not allowed, or if its name or a published port is in use.
 pub fn create(
     request: &mut Request<'_>,
     mut spec: ServiceSpec,
@@ -102,10 +103,10 @@ pub fn create(
     })
 }
 
-/// The service as the specification says: settings in place, and a rollout where the content differs.
+/// Plans an update to `spec`. Settings change in place, and a changed template starts a rollout.
 ///
 /// # Errors
-/// Whatever is wrong with the specification, a change of the mode, and a port that is taken.
+/// Fails if the spec is invalid or not allowed, changes the mode, or publishes a port that is in use.
 pub fn update(
     request: &mut Request<'_>,
     id: ServiceId,
@@ -138,17 +139,19 @@ pub fn update(
         service.rollout = Some(rollout(Direction::Update, from, revision.id, request.now));
         group.put(revision);
     } else if let Some(failed) = failed(before).filter(|_| service.settings == before.settings) {
-        // The very same is asked for again: the operator says go on. One that was paused by hand waits for a word.
+        // Resubmitting an identical spec continues a rollout that failures paused. A rollout paused by an
+        // operator needs an explicit resume.
         service.rollout = Some(on_anew(failed, request.now));
     }
     job::begin(&mut service, Some(before), request.now);
     Ok(finish(before, service, group))
 }
 
-/// Back to an older content, under a new number: to the revision before, or to the one of that number.
+/// Plans a rollback to revision number `to`, or by default to the last good or previous revision. The old
+/// template gets a new revision number.
 ///
 /// # Errors
-/// When there is none, or it is what the service wants already.
+/// Fails if the revision does not exist or has the same template as the current one.
 pub fn rollback(
     request: &mut Request<'_>,
     id: ServiceId,
@@ -167,11 +170,11 @@ pub fn rollback(
     go_back(request, before, service, (template, Leaves::Asked))
 }
 
-/// Back to a content of old, under a new number, and to settings of old where they are given. What is as it was then
-/// stays untouched.
+/// Plans a rollback to `template`, and to `settings` if given. Creates no revision if the template is
+/// unchanged.
 ///
 /// # Errors
-/// What does not go together, a change of the mode, and a port that is taken.
+/// Fails if the combined spec is invalid, changes the mode, or publishes a port that is in use.
 pub fn restore(
     request: &mut Request<'_>,
     id: ServiceId,
@@ -203,16 +206,16 @@ pub fn restore(
     go_back(request, before, service, (template, Leaves::Asked))
 }
 
-/// Why a content is left for an older one.
+/// The cause of an operator's rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Leaves {
-    /// The operator wants the older one; another rollback leads here again.
+    /// The operator requested a rollback. A second rollback can return to the current template.
     Asked,
-    /// Its update was ended; no rollback leads here again.
+    /// The operator aborted an update. A later rollback does not return to the aborted template.
     Aborted,
 }
 
-/// A rollback to a content, of a service whose settings are as they are to be.
+/// Plans a rollback to `template`. `service` must already have its final settings.
 pub(super) fn go_back(
     request: &mut Request<'_>,
     before: &Arc<Service>,
@@ -227,7 +230,7 @@ pub(super) fn go_back(
     guard_uses(&mut group, &again.template);
     point_to(&mut service, &again);
     if has_run(request.state, before.id) {
-        // The way back is never held up.
+        // Once the service has run, a rollback never waits for dependencies.
         service.waits_for.clear();
     }
     let words = match leaves {
@@ -247,10 +250,11 @@ pub(super) fn go_back(
     Ok(finish(before, service, group))
 }
 
-/// Another number of replicas, or of a job's completions: what is done stays done. No other setting is touched.
+/// Plans a change of the replica count, or of a job's total completions. Completed job slots and all other
+/// settings are kept.
 ///
 /// # Errors
-/// When the service has no number of replicas.
+/// Fails if the service's mode has no replica count, or if the count is too large.
 pub fn scale(request: &mut Request<'_>, id: ServiceId, replicas: u64) -> Result<Planned, ReviseError> {
     let before = live(request.state, id)?;
     let mode = before.settings.mode.scaled(replicas);
@@ -266,10 +270,10 @@ pub fn scale(request: &mut Request<'_>, id: ServiceId, replicas: u64) -> Result<
     Ok(finish(before, service, Group::new()))
 }
 
-/// Takes the service away; the leader stops its tasks and forgets it with the last of them.
+/// Marks a service as removed. The leader then stops its tasks and deletes the service after the last one.
 ///
 /// # Errors
-/// When it is gone already.
+/// Fails if the service does not exist or was already removed.
 pub fn remove(request: &mut Request<'_>, id: ServiceId) -> Result<Planned, ReviseError> {
     let before = live(request.state, id)?;
     let service = Service {
@@ -279,10 +283,11 @@ pub fn remove(request: &mut Request<'_>, id: ServiceId) -> Result<Planned, Revis
     Ok(finish(before, service, Group::new()))
 }
 
-/// Gives up the data of the service's node-bound volumes, so that its tasks may go elsewhere and begin empty.
+/// Abandons the data in the service's node-bound volumes, so that its tasks can start on other nodes with
+/// empty volumes.
 ///
 /// # Errors
-/// When the service is gone.
+/// Fails if the service does not exist or was removed.
 pub fn rehome(request: &mut Request<'_>, id: ServiceId) -> Result<Planned, ReviseError> {
     let before = live(request.state, id)?;
     let mut group = Group::new();
@@ -336,7 +341,8 @@ fn older_revision(state: &State, service: &Service, to: Option<u64>) -> Result<R
     Ok(Revision::clone(older))
 }
 
-/// What an update begins with, and would go back to: never the content of another one that has not come to its end.
+/// Returns the revision that a new update starts from and would roll back to. This is never the target of an
+/// unfinished update.
 fn origin(before: &Service) -> RevisionId {
     let unfinished = before
         .rollout
@@ -345,7 +351,7 @@ fn origin(before: &Service) -> RevisionId {
     unfinished.map_or(before.revision, |rollout| rollout.from)
 }
 
-/// The rollout of a service, where failures have paused it.
+/// Returns the service's rollout if failures have paused it.
 fn failed(service: &Service) -> Option<&Rollout> {
     service.rollout.as_ref().filter(|rollout| {
         let failures = matches!(rollout.reason, Some(Reason::TooManyFailures { .. }));
@@ -353,8 +359,8 @@ fn failed(service: &Service) -> Option<&Rollout> {
     })
 }
 
-/// Where a rollback leads to that names no number: to the last content that ran everywhere, else to the revision
-/// before.
+/// Returns the default rollback target: the last good revision if its template differs from the current one,
+/// and otherwise the previous revision.
 fn previous<'s>(state: &'s State, service: &Service) -> Option<&'s Arc<Revision>> {
     let good = service.good_revision.and_then(|id| state.revision(id));
     let good = good.filter(|good| !is_wanted(state, service, good));
@@ -390,7 +396,7 @@ fn rollout(direction: Direction, from: RevisionId, to: RevisionId, now: Timestam
     }
 }
 
-/// Writes the settings and, with each that differs, who wrote it last and when.
+/// Applies new settings, and records the writer and the time of each setting that changed.
 fn change_settings(request: &Request<'_>, service: &mut Service, settings: ServiceSettings) {
     let changed = super::settings::differences(&service.settings, &settings);
     for name in &changed {

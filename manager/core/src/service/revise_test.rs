@@ -1,4 +1,4 @@
-//! What operators ask of a service becomes settings in place, numbered revisions, and one rollout.
+//! Tests that service operations produce the expected settings, revisions and rollouts.
 
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Mode, Service, ServiceSpec, TaskTemplate};
@@ -197,7 +197,7 @@ fn an_update_of_one_that_has_not_ended_leads_back_to_where_that_began() {
         (from, then.previous_revision),
         (first.revision, Some(first.revision))
     );
-    // By hand, too; and what ran everywhere goes before all others.
+    // A manual rollback also returns there, unless a good revision exists, which takes precedence.
     let good = fixture.state.revisions_of(first.id).nth(1).unwrap().id;
     let earlier = fixture.state.clone();
     for (good, image) in [(None, "app:1"), (Some(good), "app:2")] {

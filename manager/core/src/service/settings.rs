@@ -1,10 +1,10 @@
-//! The settings of a service by their names, under which it is kept who changed each and when.
+//! Maps service settings to the names under which their last writer and change time are recorded.
 
 use std::collections::BTreeMap;
 
 use shoal_proto::service::ServiceSettings;
 
-/// Names of the settings in which two differ.
+/// Returns the names of the settings that differ between `one` and `other`.
 #[must_use]
 pub fn differences(one: &ServiceSettings, other: &ServiceSettings) -> Vec<&'static str> {
     if one == other {
@@ -19,7 +19,7 @@ pub(super) fn names(settings: &ServiceSettings) -> impl Iterator<Item = &'static
     as_values(settings).into_keys()
 }
 
-/// Each setting by its name, as something that can be compared.
+/// Returns each setting by name, formatted as a string for comparison.
 fn as_values(settings: &ServiceSettings) -> BTreeMap<&'static str, String> {
     let ServiceSettings {
         mode,

@@ -1,4 +1,4 @@
-//! What an operator may say to a rollout that is under way: wait, go on, go on all the same, go back.
+//! Plans operator actions on an unfinished rollout: pause, resume, continue despite failures, and abort.
 
 use std::sync::Arc;
 
@@ -12,54 +12,54 @@ use super::Planned;
 use super::revise::{Leaves, Request, ReviseError, finish, go_back, live};
 use crate::state::Group;
 
-/// Why a rollout cannot be told that.
+/// The reason why a rollout action was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SteerError {
-    /// There is none, or it has ended.
+    /// The service has no unfinished rollout.
     #[error("service {name:?} has no update under way to {word}: see `shoal service inspect {name}`")]
     NotUnderWay {
-        /// The service.
+        /// The service's name.
         name: String,
-        /// What was asked for.
+        /// The requested action.
         word: Steering,
     },
-    /// It waits already.
+    /// The rollout is already paused.
     #[error("the update of service {name:?} is paused already: {why}")]
     Waits {
-        /// The service.
+        /// The service's name.
         name: String,
-        /// Why it does.
+        /// The reason for the pause.
         why: String,
     },
-    /// It does not wait.
+    /// The rollout is not paused.
     #[error("the update of service {name:?} is not paused: it goes on by itself")]
     GoesOn {
-        /// The service.
+        /// The service's name.
         name: String,
     },
-    /// Nobody asked it to wait: its tasks failed.
+    /// The rollout was paused by failures, so it must be continued or aborted instead of resumed.
     #[error(
         "the update of service {name:?} was paused because {why}: --continue goes on and no longer counts these \
          failures, --abort goes back"
     )]
     Failed {
-        /// The service.
+        /// The service's name.
         name: String,
-        /// What failed.
+        /// A description of the failures.
         why: String,
     },
-    /// It leads back itself.
+    /// The rollout is a rollback, which cannot be aborted.
     #[error("service {name:?} is being rolled back already: pause that, or update it to what you want")]
     GoesBack {
-        /// The service.
+        /// The service's name.
         name: String,
     },
 }
 
-/// The service with that said to its rollout.
+/// Plans an action on the service's rollout.
 ///
 /// # Errors
-/// When there is no rollout to which that could be said, and when there is nothing to go back to.
+/// Fails if the rollout's state does not allow the action, or if an abort has no revision to roll back to.
 pub fn steer(request: &mut Request<'_>, id: ServiceId, word: Steering) -> Result<Planned, ReviseError> {
     let before = live(request.state, id)?;
     let name = || before.name.clone();
@@ -126,7 +126,7 @@ fn on(rollout: &Rollout, now: Timestamp) -> Rollout {
     }
 }
 
-/// The same rollout, to the same end and with the same way back; failures so far no longer count.
+/// Resumes a rollout and discards its failures so far. Its source and target revisions are unchanged.
 pub(super) fn on_anew(rollout: &Rollout, now: Timestamp) -> Rollout {
     Rollout {
         started_at: now,
@@ -135,7 +135,8 @@ pub(super) fn on_anew(rollout: &Rollout, now: Timestamp) -> Rollout {
     }
 }
 
-/// To the last content that ran everywhere, or to what the update started from. What is left is never the way back.
+/// Plans a rollback to the last good revision, or else to the revision from which the update started. The
+/// aborted revision never becomes a rollback target.
 fn abort(
     request: &mut Request<'_>,
     before: &Arc<Service>,

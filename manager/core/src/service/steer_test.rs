@@ -1,4 +1,4 @@
-//! Which word fits which rollout, and what is refused in the words of the command line.
+//! Tests for rollout actions and their error messages.
 
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Service, ServiceSpec, TaskTemplate};
@@ -19,7 +19,7 @@ fn spec(image: &str) -> ServiceSpec {
     }
 }
 
-/// A service with an update to a second image under way, and the rollout as `change` makes it.
+/// Creates a service with an update in progress, and applies `change` to its rollout.
 fn updating(change: impl FnOnce(&mut Rollout)) -> (Fixture, Service) {
     let mut fixture = Fixture::new();
     let made = asked(&mut fixture, |request| create(request, spec("app:1"), None)).expect("created");

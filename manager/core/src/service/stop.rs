@@ -1,4 +1,4 @@
-//! A service that is stopped for a while and started again, by the number of its replicas alone.
+//! Stops a service by scaling it to zero, and starts it again by restoring its replica count.
 
 use shoal_proto::id::ServiceId;
 use shoal_proto::service::Mode;
@@ -7,19 +7,20 @@ use super::revise::{Request, ReviseError, finish, live, scale};
 use super::{Effect, Planned};
 use crate::state::Group;
 
-/// Whether a service is to have no replicas for a while, or those back that it had.
+/// Whether to stop or start a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Presence {
-    /// None for now.
+    /// Scale to zero replicas.
     Stopped,
-    /// As many as before it was stopped.
+    /// Restore the replica count from before the stop.
     Started,
 }
 
-/// Takes the replicas away and remembers how many there were, or brings them back. A number that was set meanwhile stays.
+/// Plans to stop a service and save its replica count, or to restore that count. A count that was set while
+/// the service was stopped is kept.
 ///
 /// # Errors
-/// When the service has no number of replicas.
+/// Fails if the service is not in replicated mode.
 pub fn stop(request: &mut Request<'_>, id: ServiceId, presence: Presence) -> Result<Planned, ReviseError> {
     let before = live(request.state, id)?;
     let Mode::Replicated { replicas } = before.settings.mode else {

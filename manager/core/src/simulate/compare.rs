@@ -1,4 +1,4 @@
-//! What became of the tasks between two moments of a pretended cluster. Reads only.
+//! Compares the states before and after a simulation to find the outcome of each affected task.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::orchestrator::slot::is_open;
 use crate::state::State;
 use crate::why::Look;
 
-/// Of every slot that lost what filled it, by name.
+/// Returns the outcome for each slot that lost its task, sorted by task name.
 pub(super) fn fates(before: &State, after: &State, touched: &BTreeSet<NodeId>, now: Timestamp) -> Vec<Fate> {
     let mut slots: BTreeSet<(ServiceId, SlotKey)> = after
         .tasks_since(before)
@@ -25,7 +25,7 @@ pub(super) fn fates(before: &State, after: &State, touched: &BTreeSet<NodeId>, n
     let there = touched.iter().flat_map(|node| before.tasks_on_node(*node));
     slots.extend(there.map(|task| (task.plan.service, task.plan.slot)));
     let look = Look::at(after, now);
-    // A rollout that goes on meanwhile replaces tasks, too; that is not the events' doing.
+    // A concurrent rollout also replaces tasks. Leave out replacements that the events did not cause.
     let is_theirs = |fate: &Fate| fate.end.is_loss() || fate.from.is_some_and(|node| touched.contains(&node));
     let mut fates: Vec<Fate> = slots
         .into_iter()
@@ -52,7 +52,7 @@ fn fate(before: &State, look: &Look<'_>, (service, slot): (ServiceId, SlotKey)) 
     })
 }
 
-/// The task that fills a slot and may stay where it is.
+/// Returns the slot's active task on a node that is ready and not drained, preferring a running task.
 fn works(state: &State, service: ServiceId, slot: SlotKey) -> Option<&Arc<Task>> {
     let may_stay = |node: &Node| {
         let drained = node.plan.availability == Availability::Drain;

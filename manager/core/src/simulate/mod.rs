@@ -1,5 +1,12 @@
-//! What would happen if nodes were lost or drained: the leader itself decides, on a copy of the state, and pretended
-//! agents do at once what they are told. Nothing of it reaches the state or anybody else.
+//! What-if simulation of node failures and drains.
+//!
+//! The simulation runs the real leader on a copy of the state, with fake agents that respond instantly and
+//! never fail. It first lets work in progress settle, then applies the events and advances a virtual clock
+//! until the cluster is idle. Comparing the two states gives the outcome of each task. The real state is
+//! never modified.
+//!
+//! `places` uses the same mechanism to preview a proposed change. `spare` is a cheaper check of whether the
+//! cluster can lose any one node.
 
 mod compare;
 mod places;
@@ -17,60 +24,60 @@ use crate::state::State;
 pub use places::{Places, places};
 use pretence::Pretence;
 
-/// Steps of the leader in one simulation.
+/// Maximum number of leader steps in one simulation.
 pub const STEPS_MAX: usize = 5_000;
 
-/// Cluster time that one simulation looks ahead.
+/// Maximum cluster time that one simulation covers.
 pub const HORIZON_MS: u64 = 60 * 60 * 1_000;
 
-/// What would happen to a node.
+/// A simulated event on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Event {
-    /// It is gone from one moment to the next and does not come back.
+    /// The node fails suddenly and permanently.
     Kill(NodeId),
-    /// An operator drains it.
+    /// An operator drains the node.
     Drain(NodeId),
 }
 
-/// What would follow.
+/// The result of a simulation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Each task that is touched, by the name of its slot.
+    /// The outcome of each affected task, sorted by name.
     pub fates: Vec<Fate>,
-    /// What else an operator should know.
+    /// Warnings for the operator, such as a loss of quorum.
     pub warnings: Vec<String>,
-    /// Cluster time until nothing more happens, with agents that need no time at all.
+    /// Cluster time until the last change, assuming that agents respond instantly.
     pub lasted_ms: u64,
 }
 
-/// What would become of one task.
+/// The simulated outcome of one task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fate {
-    /// `web.1`.
+    /// The task's name, such as `web.1`.
     pub name: String,
-    /// The task that is touched.
+    /// The affected task.
     pub task: TaskId,
-    /// Where it is now.
+    /// The task's current node.
     pub from: Option<NodeId>,
-    /// What becomes of it.
+    /// The result for the task's slot.
     pub end: End,
 }
 
-/// How it ends.
+/// The result for the slot of an affected task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum End {
-    /// Another task takes its place on this node.
+    /// The task is replaced on the given node.
     Moves(NodeId),
-    /// Nothing takes its place, and why.
+    /// The slot has no running replacement, for the given reason.
     Waits(String),
-    /// It stays where it is although it should not, and why.
+    /// The task should leave its node but keeps running there, for the given reason.
     Stays(String),
-    /// Nothing should take its place, and why.
+    /// The task stops and needs no replacement, for the given reason.
     Stops(String),
 }
 
 impl End {
-    /// Whether the service has less than was asked for.
+    /// Returns whether the slot needs a replacement task and does not get one.
     #[must_use]
     pub const fn is_loss(&self) -> bool {
         matches!(self, Self::Waits(_) | Self::Stays(_))
@@ -78,18 +85,18 @@ impl End {
 }
 
 impl Outcome {
-    /// Tasks that nothing takes the place of although something should.
+    /// Returns the number of tasks that need a replacement and do not get one.
     #[must_use]
     pub fn losses(&self) -> usize {
         self.fates.iter().filter(|fate| fate.end.is_loss()).count()
     }
 }
 
-/// What would follow if all of this happened at this moment.
+/// Simulates all `events` occurring together at `now`.
 #[must_use]
 pub fn simulate(state: &State, events: &BTreeSet<Event>, now: Timestamp) -> Outcome {
     let mut pretence = Pretence::begin(state, now, IdSource::from_seed(state.index()));
-    // What is under way at this moment is not the events' doing.
+    // Finish work that is already in progress, so that it is not attributed to the events.
     pretence.settle();
     let before = pretence.state.clone();
     let mut outcome = Outcome {

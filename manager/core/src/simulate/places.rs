@@ -1,4 +1,4 @@
-//! Where the tasks of services would be once something was written: the leader itself decides, on a copy of the state.
+//! Previews task placement for a proposed change, by running the real leader on a copy of the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,16 +12,17 @@ use crate::orchestrator::slot::is_open;
 use crate::state::{Group, Proposal, State};
 use crate::why::Look;
 
-/// Where the tasks of one service would be.
+/// The predicted placement of one service's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Places {
-    /// How many on each node.
+    /// The number of tasks on each node.
     pub nodes: BTreeMap<NodeId, u64>,
-    /// Why others would have no place, each reason once.
+    /// The distinct reasons why other tasks would stay pending.
     pub waits: Vec<String>,
 }
 
-/// What would become of these services once the group was written; none of them where it would be refused.
+/// Predicts the placement of `services` after `group` is applied. Returns an empty map if the group would be
+/// rejected.
 #[must_use]
 pub fn places(
     state: &State,

@@ -1,5 +1,5 @@
-//! A cluster that is pretended: the real leader, a state of its own, and agents that need no time and never fail.
-//! Time moves only to where the leader asked to look.
+//! A simulated cluster: the real leader, a private copy of the state, and fake agents that respond instantly
+//! and never fail. The clock jumps from one leader wake-up to the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,22 +15,22 @@ use crate::ids::IdSource;
 use crate::leader::Leader;
 use crate::state::{Change, Group, Proposal, State};
 
-/// What is pretended.
+/// The state, leader and agent sessions of a simulation.
 pub(super) struct Pretence {
     pub(super) state: State,
     pub(super) now: Timestamp,
-    /// When something last changed.
+    /// The time of the last change.
     pub(super) settled_at: Timestamp,
     seen: Seen,
     leader: Leader,
     sessions: BTreeMap<NodeId, SessionId>,
-    /// What the agents looked at last.
+    /// The state that the fake agents last processed.
     reported: State,
     wake_at: Option<Timestamp>,
     steps: usize,
 }
 
-/// Whether anything happened.
+/// Whether a round of the simulation made progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Turn {
     Something,
@@ -38,7 +38,7 @@ enum Turn {
 }
 
 impl Pretence {
-    /// The cluster as it is, with every node in touch that is ready.
+    /// Creates a simulation of `state` with an open session for every ready node.
     pub(super) fn begin(state: &State, now: Timestamp, mut ids: IdSource) -> Self {
         let now = now.max(state.newest_time());
         let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);
@@ -58,7 +58,7 @@ impl Pretence {
         pretence
     }
 
-    /// Hears of the nodes that have a session, and of no others.
+    /// Resets the leader's session table to the nodes in `sessions`.
     fn listen(&mut self) {
         self.seen = Seen::new(self.now);
         for (id, session) in &self.sessions {
@@ -67,10 +67,10 @@ impl Pretence {
         }
     }
 
-    /// A node is gone: nobody speaks for it, and the leader has seen that.
+    /// Closes a node's session and marks the node as down, without waiting for a heartbeat timeout.
     pub(super) fn kill(&mut self, id: NodeId) {
         self.sessions.remove(&id);
-        // What was heard of it would make it ready again.
+        // Drop the node's heartbeats, which would make it ready again.
         self.listen();
         let Some(node) = self.state.node(id) else {
             return;
@@ -99,12 +99,13 @@ impl Pretence {
         self.apply(vec![group]);
     }
 
-    /// Lets leader and agents work until nothing happens at this moment.
+    /// Runs the leader and the agents until they are idle, without advancing the clock.
     pub(super) fn settle(&mut self) {
         while self.steps < STEPS_MAX && self.turn() == Turn::Something {}
     }
 
-    /// Lets time go on, too; whether it came to its end.
+    /// Runs the simulation, advancing the clock. Returns `false` if it reaches the step or time limit before
+    /// the cluster is idle.
     pub(super) fn run(&mut self) -> bool {
         let end = self.now + HORIZON_MS;
         loop {
@@ -123,11 +124,11 @@ impl Pretence {
         self.steps += 1;
         let index = self.state.index();
         for (node, session) in &self.sessions {
-            // A session that the leader does not know any more is one of a node that is gone.
+            // Ignore errors: an unknown session belongs to a node that no longer exists.
             let _ = self.seen.heartbeat(*node, *session, index, self.now);
         }
         let step = self.leader.step(&self.state, &self.seen, self.now);
-        // Nobody is missed here, so the deadlines of heartbeats are no reason to look again.
+        // Fake agents never miss a heartbeat, so ignore wake-ups for heartbeat deadlines.
         let at_once = step.wake_at.filter(|at| *at <= self.now);
         self.wake_at = at_once.or_else(|| self.leader.next_look(self.now));
         let decided = self.apply(step.groups);
@@ -150,7 +151,8 @@ impl Pretence {
         Turn::Something
     }
 
-    /// Agents look at what changed, and at what waits for what changed.
+    /// Sends agent reports for all tasks in slots that changed. This includes tasks that wait for a
+    /// predecessor.
     fn report(&mut self) -> Turn {
         let mut tasks: BTreeSet<TaskId> = BTreeSet::new();
         for (was, is) in self.state.tasks_since(&self.reported) {
@@ -185,7 +187,8 @@ impl Pretence {
         Some(group)
     }
 
-    /// What an agent would say next; none when it has said it.
+    /// Returns the next state that an agent would report for a task, or `None` if there is no change to
+    /// report.
     fn next_state(&self, task: &Task) -> Option<TaskState> {
         let state = task.status.state;
         if state.is_terminal() {

@@ -23,7 +23,7 @@ fn service(
     fixture.service_with(name, Mode::Replicated { replicas }, template)
 }
 
-/// One running task a node, in the order of the slots.
+/// Adds one running task on each node, with slot numbers starting at 1.
 fn runs(fixture: &mut Fixture, service: (ServiceId, RevisionId), nodes: &[NodeId]) {
     for (slot, node) in (1..).zip(nodes) {
         fixture.task(service, slot, Some(*node), TaskState::Running);

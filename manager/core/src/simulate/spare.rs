@@ -1,5 +1,7 @@
-//! Whether the loss of any one node would leave something without a place. The scheduler is asked for the tasks of one
-//! node after the other, on its own views of the others; bounded, so that a status can ask it each time.
+//! N+1 capacity check: finds a node that cannot fail without leaving a task pending.
+//!
+//! For each node in turn, the scheduler tries to place the node's tasks on the other nodes. The work is
+//! bounded, so the check can run on every status request.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -21,46 +23,46 @@ use crate::state::State;
 use crate::why::Look;
 use crate::why::amount::{AMOUNTS, Amount};
 
-/// What one answer may cost: looks at one node for one service.
+/// Work limit for one check, in evaluations of one node for one service.
 pub const LOOKS_MAX: u64 = 1_000_000;
 
-/// All of a node, in the unit of a task's size.
+/// The size of a task that needs a whole node, in parts per million.
 const WHOLE_PPM: u64 = 1_000_000;
 
-/// What the loss of one node leaves.
+/// The result of the N+1 capacity check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Spare {
-    /// Nodes that have tasks which would have to move.
+    /// Number of nodes with tasks that would have to move.
     pub nodes: usize,
-    /// Those that were asked about, the one with the largest task first.
+    /// Number of those nodes that were checked. Nodes with the largest tasks are checked first.
     pub checked: usize,
-    /// The first loss that leaves something without a place.
+    /// The first node failure found that would leave a task pending.
     pub loss: Option<Loss>,
 }
 
-/// A loss that would leave a task without a place.
+/// A node failure that would leave a task pending.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Loss {
-    /// Of this node.
+    /// The node that fails.
     pub node: NodeId,
-    /// Its name.
+    /// The node's name.
     pub node_name: String,
-    /// Whose task.
+    /// The service of the pending task.
     pub service: ServiceId,
-    /// `web.1`.
+    /// The task's name, such as `web.1`.
     pub task_name: String,
-    /// Why it would have no place.
+    /// The reason why the task would stay pending.
     pub reason: String,
-    /// Its data is on that node: no room elsewhere would help.
+    /// Whether a volume pins the task to the node, so that more capacity would not help.
     pub is_bound: bool,
 }
 
-/// Asks about one node after the other until one cannot be spared. Tasks that their data binds to their node count only
-/// where no other task is in danger.
+/// Checks one node at a time until it finds one that the cluster cannot lose. A task pinned by a volume is
+/// reported only if no other task is at risk.
 #[must_use]
 pub fn spare(state: &State, now: Timestamp) -> Spare {
     let mut nodes = full_nodes(state);
-    // What is large is hard to place again: where not all can be asked about, that is what must not be missed.
+    // Large tasks are the hardest to place. Check them first, in case the work limit is reached.
     let most = most_of_any(state);
     nodes.sort_by_cached_key(|(node, tasks)| {
         let largest = tasks.iter().map(|task| size(state, task, &most)).max();
@@ -92,7 +94,7 @@ pub fn spare(state: &State, now: Timestamp) -> Spare {
     found
 }
 
-/// The most that any node has, amount by amount.
+/// Returns the maximum of each resource over all nodes.
 fn most_of_any(state: &State) -> Resources {
     let mut most = Resources::default();
     for known in state.nodes().filter_map(|node| node.status.description.as_ref()) {
@@ -104,7 +106,8 @@ fn most_of_any(state: &State) -> Resources {
     most
 }
 
-/// How much of the largest node a task reserves, in millionths. Things that few nodes lend are as rare as a whole one.
+/// Returns a task's largest reservation relative to the largest node, in parts per million. A task with
+/// generic resources counts as a whole node, because few nodes advertise them.
 fn size(state: &State, task: &Task, most: &Resources) -> u64 {
     let Some(template) = state.template_of(task) else {
         return 0;
@@ -117,7 +120,7 @@ fn size(state: &State, task: &Task, most: &Resources) -> u64 {
     AMOUNTS.into_iter().map(part).max().unwrap_or_default()
 }
 
-/// Ready nodes with the tasks that would have to move, one for each slot.
+/// Returns the ready nodes that have tasks to move, with one task per slot. Global tasks are excluded.
 fn full_nodes(state: &State) -> Vec<(&Arc<Node>, Vec<&Arc<Task>>)> {
     let ready = state.nodes().filter(|node| node.status.state == NodeState::Ready);
     let with_tasks = ready.map(|node| {
@@ -132,7 +135,8 @@ fn full_nodes(state: &State) -> Vec<(&Arc<Node>, Vec<&Arc<Task>>)> {
     with_tasks.filter(|(_, tasks)| !tasks.is_empty()).collect()
 }
 
-/// The first task that would have no place without this node; the views are as before afterwards.
+/// Returns a task that would stay pending if `node` failed, preferring one that is not pinned. Restores
+/// `views` before returning.
 fn without(look: &Look<'_>, views: &mut Nodes, node: &Arc<Node>, tasks: &[&Arc<Task>]) -> Option<Loss> {
     let state = look.state();
     let mut ids = IdSource::from_seed(0);
@@ -176,7 +180,7 @@ fn without(look: &Look<'_>, views: &mut Nodes, node: &Arc<Node>, tasks: &[&Arc<T
     first
 }
 
-/// Whether nothing but its data keeps a task from all other nodes.
+/// Returns whether a volume on another node is among the obstacles in `reason`.
 fn is_bound(reason: &Reason) -> bool {
     let Reason::NoSuitableNode(obstacles) = reason else {
         return false;
@@ -195,7 +199,8 @@ mod tests {
     use super::spare;
     use crate::fixture::{Fixture, data};
 
-    /// Services of one task each, with so many gigabytes, on two nodes of eight in turn.
+    /// Creates one single-task service per entry with that memory reservation in GiB, alternating between two
+    /// 8 GiB nodes.
     fn filled(gib: &[u64]) -> Fixture {
         let mut fixture = Fixture::new();
         let nodes = [fixture.node(), fixture.node()];
@@ -220,7 +225,7 @@ mod tests {
     fn the_first_node_that_cannot_be_spared_is_named_with_the_task() {
         let fixture = filled(&[3, 4, 2]);
         let found = spare(&fixture.state, fixture.now);
-        // Not the one with most tasks: the largest task is the hardest to place.
+        // The node with the largest task is checked first, not the node with the most tasks.
         assert_eq!((found.nodes, found.checked), (2, 1));
         let loss = found.loss.unwrap();
         assert_eq!((loss.node_name.as_str(), loss.is_bound), ("n2", false));
@@ -233,7 +238,7 @@ mod tests {
 
     #[test]
     fn what_follows_one_loss_is_not_held_against_the_next() {
-        // Each fits alone; both at once would not.
+        // Either node's task fits on the other node, provided that the first check is undone.
         let fixture = filled(&[4, 4]);
         assert_eq!(spare(&fixture.state, fixture.now).loss, None);
     }

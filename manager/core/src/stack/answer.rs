@@ -1,4 +1,5 @@
-//! What is told of an order about a stack: what it does to each thing, and what it takes back of what others did.
+//! The response to a stack request: the effect on each object, and the manual changes that the request
+//! overwrites.
 
 use std::collections::BTreeMap;
 
@@ -10,68 +11,68 @@ use shoal_proto::time::Timestamp;
 use crate::plan::Done;
 use crate::state::ObjectKey;
 
-/// The whole answer.
+/// The result of a stack request.
 #[derive(Debug, Clone)]
 pub struct StackDeployed {
-    /// The stack.
+    /// The stack's id.
     pub id: StackId,
-    /// Its newest revision once this is done.
+    /// The number of the stack's newest revision after the request.
     pub revision: u64,
-    /// In the order in which they were planned; what goes is last.
+    /// The changes in planning order, with removals last.
     pub changes: Vec<StackChange>,
-    /// What else whoever asked should know.
+    /// Warnings for the operator.
     pub warnings: Vec<String>,
-    /// Of a plan alone: what the ids in its specs stand for.
+    /// Dry run only: the names for the ids in the returned specs.
     pub names: Option<SpecNames>,
 }
 
-/// What happens to one service, network, secret or config.
+/// The effect on one service, network, secret or config.
 #[derive(Debug, Clone)]
 pub struct StackChange {
-    /// Which.
+    /// The object's key.
     pub key: ObjectKey,
-    /// Its name.
+    /// The object's name.
     pub name: String,
-    /// What.
+    /// The kind of change.
     pub what: Done,
-    /// Of a plan alone: the service as it is.
+    /// Dry run only: the service's current spec.
     pub before: Option<ServiceSpec>,
-    /// Of a plan alone: as it would be.
+    /// Dry run only: the service's spec after the change.
     pub after: Option<ServiceSpec>,
-    /// Of a plan alone: its tasks would be replaced.
+    /// Dry run only: whether the service's tasks would be replaced.
     pub rolls: bool,
-    /// Of an outcome alone: the digests of its image before and after, where they differ.
+    /// Not set in a dry run: the old and the new image digest, if they differ.
     pub digest: Option<(String, String)>,
-    /// Who scaled it since the last deployment, where that number stays.
+    /// The operator who scaled the service since the last deployment, if that replica count is kept.
     pub scaled_by: Option<String>,
-    /// Other settings that somebody changed since, and that are as the file says again.
+    /// Other settings that were changed since the last deployment and are reset to the file's values.
     pub set_back: Vec<SettingDrift>,
-    /// Of the revision that somebody made since, where that is taken back.
+    /// Metadata of a revision created since the last deployment, if this deployment reverts it.
     pub drifted_by: Option<Meta>,
 }
 
-/// A setting that was changed beside the deployments of its stack.
+/// A setting that was changed outside the stack's deployments.
 #[derive(Debug, Clone)]
 pub struct SettingDrift {
-    /// `labels`, `update`, …
+    /// The setting's name, such as `labels` or `update`.
     pub setting: String,
-    /// By whom.
+    /// The operator who changed it.
     pub writer: String,
-    /// When.
+    /// The time of the change.
     pub changed_at: Timestamp,
 }
 
-/// What ids inside of specs stand for.
+/// Display names for the ids in service specs.
 #[derive(Debug, Clone, Default)]
 pub struct SpecNames {
-    /// Their names.
+    /// Network names by id.
     pub networks: BTreeMap<NetworkId, String>,
-    /// Their numbers among the versions of that secret or config.
+    /// Secret and config version numbers by version id.
     pub versions: BTreeMap<VersionId, u64>,
 }
 
 impl StackChange {
-    /// With nothing more to tell.
+    /// Creates a change without any optional details.
     #[must_use]
     pub fn new(key: ObjectKey, name: &str, what: Done) -> Self {
         Self {

@@ -1,5 +1,8 @@
-//! One deployment as one group: names become ids, changed content becomes a version, changed services are revised, and
-//! what is as asked for stays untouched.
+//! Plans a stack deployment as one atomic group.
+//!
+//! Networks, secrets and configs are planned first, then the services in dependency order. Changed secrets
+//! and configs get a new version, and changed templates get a new revision. Objects that already match the
+//! file are not written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,30 +23,30 @@ use crate::service::{depends, revise};
 use crate::state::limit::TRANSACTION_OBJECTS_MAX;
 use crate::state::{Group, Guard, ObjectKey, State, fold_name};
 
-/// What is asked for.
+/// A request to deploy a stack.
 #[derive(Debug, Clone, Copy)]
 pub struct StackOrder<'a> {
-    /// What the file says.
+    /// The stack as defined in the file.
     pub spec: &'a StackSpec,
-    /// What becomes of the rest.
+    /// Whether to remove objects that are not in the file.
     pub prune: Prune,
-    /// By whom.
+    /// The caller and the response mode.
     pub asker: Asker<'a>,
 }
 
-/// What goes when the file no longer names it.
+/// The objects to remove when they are no longer in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prune {
-    /// All stays.
+    /// Keep all objects.
     Nothing,
-    /// And networks, secrets and configs that no revision needs, either.
+    /// Remove services, and also the networks, secrets and configs that no revision uses.
     Services,
 }
 
-/// Plans a deployment; its group is empty where all is as asked for.
+/// Plans a deployment. The resulting group is empty if the stack already matches the file.
 ///
 /// # Errors
-/// When any part is refused: the words name it.
+/// Fails if any part of the stack is rejected. The message names that part.
 pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, Refused> {
     let spec = order.spec;
     check_names(spec)?;
@@ -68,7 +71,7 @@ pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, 
     contents(&mut draft, plan, spec)?;
     let last = stack.revisions.last();
     if order.prune == Prune::Services {
-        // First, so that their ports are free.
+        // Remove services first, to free their ports.
         let named: BTreeSet<String> = spec.services.iter().map(|one| fold_name(&one.name)).collect();
         draft.remove_others(plan.ids, &named)?;
     }
@@ -105,8 +108,10 @@ pub fn deploy(plan: &mut Plan<'_>, order: &StackOrder<'_>) -> Result<StackPlan, 
     Ok(draft.finish(number))
 }
 
-/// A removed stack of this name that remains only because nodes with its tasks are down. A deploy takes it over, with its
-/// networks, secrets and configs, because those nodes may never return.
+/// Returns a removed stack of this name that remains only because the nodes with its tasks are down.
+///
+/// A deployment takes over such a stack with its networks, secrets and configs, because those nodes may never
+/// return.
 fn held_by_lost_nodes<'s>(state: &'s State, name: &str) -> Option<&'s Arc<Stack>> {
     state.stacks().find(|stack| {
         let tasks = state.stack_members(stack.id).filter_map(|key| match key {
@@ -121,7 +126,7 @@ fn held_by_lost_nodes<'s>(state: &'s State, name: &str) -> Option<&'s Arc<Stack>
     })
 }
 
-/// `group` holds every change of the deploy except that of the stack itself.
+/// Checks the transaction size limit. `group` must hold every change except that of the stack object itself.
 fn check_size(group: &Group) -> Result<(), Refused> {
     let objects = group.changes.len() + 1;
     if objects <= TRANSACTION_OBJECTS_MAX {
@@ -133,7 +138,8 @@ fn check_size(group: &Group) -> Result<(), Refused> {
     )))
 }
 
-/// The whole goes back if a service that changes would by itself.
+/// Returns the stack's default failure action: roll back if any changed service has that failure action, and
+/// otherwise pause.
 fn on_failure(draft: &Draft<'_>) -> OnFailure {
     let changed = draft
         .changes
@@ -148,7 +154,7 @@ fn on_failure(draft: &Draft<'_>) -> OnFailure {
     }
 }
 
-/// The same name twice would be changed twice.
+/// Rejects duplicate names, which would change the same object twice.
 fn check_names(spec: &StackSpec) -> Result<(), Refused> {
     let kinds: [(&str, Vec<&str>); 4] = [
         (
@@ -177,7 +183,8 @@ fn check_names(spec: &StackSpec) -> Result<(), Refused> {
     Ok(())
 }
 
-/// The services, each after those that it depends on: it looks at what becomes of them.
+/// Sorts services so that dependencies come first. Planning a service depends on the planned changes to its
+/// dependencies.
 pub(super) fn in_order(services: &[ServiceSpec]) -> Result<Vec<&ServiceSpec>, Refused> {
     let nodes = services
         .iter()
@@ -262,8 +269,8 @@ fn content<I: ContentId>(
     Ok(())
 }
 
-/// Removes networks, secrets and configs of the stack that the file does not name and no revision needs. Those to which
-/// a rollback may lead stay, and a plan says so.
+/// Removes the stack's networks, secrets and configs that are neither in the file nor used by a revision. A
+/// dry run warns about those that are kept for a rollback.
 fn remove_unused(draft: &mut Draft<'_>, spec: &StackSpec) -> Result<(), Refused> {
     let networks = spec.networks.iter().map(|one| ("network", &one.name));
     let secrets = spec.secrets.iter().map(|one| ("secret", &one.name));
@@ -335,8 +342,8 @@ fn service(
     Ok(())
 }
 
-/// What counts as asked for, by the services' ids: what the file says, and what an older one said of those that this one
-/// does not name.
+/// Returns the declared settings of each service: from this file, or from the last deployment for services
+/// that this file omits.
 fn asked(
     draft: &Draft<'_>,
     spec: &StackSpec,

@@ -1,4 +1,4 @@
-//! What a deployment becomes, tried on a state.
+//! Tests that plan stack deployments and apply them to a state.
 
 use shoal_proto::dependency::{Condition, Dependency};
 use shoal_proto::digest::Digest;
@@ -150,7 +150,7 @@ fn a_port_goes_from_one_service_to_another_in_one_deployment() {
         publish(&mut spec, 1 - giver, 80);
         house.deploy(&spec, Prune::Nothing).unwrap();
         assert_eq!(published(&house, &spec.services[1 - giver].name), 80);
-        // And from one that goes.
+        // A port can also be taken over from a pruned service.
         let gone = spec.services.remove(1 - giver);
         publish(&mut spec, 0, 80);
         let changes = house.deploy(&spec, Prune::Services).unwrap();
@@ -408,7 +408,8 @@ fn what_an_older_file_asked_for_a_service_is_remembered_while_it_lives() {
     assert_eq!(replicas(&house, "shop_api"), Mode::Replicated { replicas: 5 });
 }
 
-/// A database, what prepares it once, and what needs both; named so that what waits comes first.
+/// Returns a stack with a database, a migration and an app that needs both. Dependents are listed first, to
+/// test the ordering.
 fn dependent(restart: bool) -> StackSpec {
     let mut app = service("shop_app", "app:1");
     app.settings.depends_on = vec![

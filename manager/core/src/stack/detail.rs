@@ -1,4 +1,4 @@
-//! One revision of a stack in full: what each service was to be, and what the ids in that stand for.
+//! Reconstructs the service specs of a stack revision, and resolves the ids in them for display.
 
 use shoal_proto::content::ContentVersion;
 use shoal_proto::id::{ServiceId, VersionId};
@@ -8,7 +8,8 @@ use shoal_proto::stack::StackRevision;
 use super::answer::SpecNames;
 use crate::state::State;
 
-/// The name of a service of a revision; revisions of old did not keep it, and the service may be gone since.
+/// Returns the name of a service in a stack revision. Old revisions did not store names, so this falls back
+/// to the stored service and then to the id.
 #[must_use]
 pub fn name(state: &State, revision: &StackRevision, id: ServiceId) -> String {
     let kept = revision.names.get(&id).cloned();
@@ -16,7 +17,8 @@ pub fn name(state: &State, revision: &StackRevision, id: ServiceId) -> String {
     kept.or_else(stored).unwrap_or_else(|| id.to_string())
 }
 
-/// A service as a revision asked for it; none where what it was made of is not kept any more.
+/// Returns a service's spec as of a stack revision, or `None` if its template or settings are no longer
+/// stored.
 #[must_use]
 pub fn service(state: &State, revision: &StackRevision, id: ServiceId) -> Option<ServiceSpec> {
     let made_of = state.revision(*revision.services.get(&id)?)?;
@@ -28,7 +30,7 @@ pub fn service(state: &State, revision: &StackRevision, id: ServiceId) -> Option
     })
 }
 
-/// What the ids in templates stand for, as far as it is there.
+/// Returns the network names and version numbers for the ids in `templates`. Deleted objects are skipped.
 #[must_use]
 pub fn names<'t>(state: &State, templates: impl Iterator<Item = &'t TaskTemplate>) -> SpecNames {
     let mut names = SpecNames::default();

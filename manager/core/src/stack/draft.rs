@@ -1,5 +1,5 @@
-//! One transaction about a stack while it is put together. Each part is tried on a copy of the state, so that the next
-//! one sees what it made: names, ports, networks.
+//! Builds one stack transaction from its parts. Each part is applied to a scratch copy of the state, so later
+//! parts see the names, ports and networks that earlier parts created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,47 +18,48 @@ use crate::service::revise::{self, ReviseError};
 use crate::service::{Effect, Planned};
 use crate::state::{Change, Group, Guard, ObjectKey, Proposal, State, fold_name};
 
-/// How much is told of what is done.
+/// Whether a stack request is applied or only previewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Telling {
-    /// What happened to each thing.
+    /// Apply the request and report the effect on each object.
     Outcome,
-    /// And how each service is and would be: nothing is written, and bytes need not be there.
+    /// Dry run that also reports each service's old and new spec. Secret and config data need not be
+    /// uploaded.
     Plan,
 }
 
-/// Who asks, and how much is told.
+/// The caller of a stack request.
 #[derive(Debug, Clone, Copy)]
 pub struct Asker<'a> {
-    /// In whose name settings are written.
+    /// The operator's name, recorded with each changed setting.
     pub writer: &'a str,
-    /// What the proposal will carry.
+    /// The cause to attach to the proposal.
     pub cause: &'a Cause,
-    /// How much.
+    /// Whether the request is a dry run.
     pub telling: Telling,
 }
 
-/// An order that was planned.
+/// A planned stack request.
 #[derive(Debug)]
 pub struct StackPlan {
-    /// What to propose.
+    /// The changes to propose.
     pub group: Group,
-    /// What is answered once that is done.
+    /// The response to return once the changes are committed.
     pub answer: StackDeployed,
 }
 
-/// What was decided so far, and the state as it would be then.
+/// A stack transaction under construction, and the state that it would produce.
 pub(super) struct Draft<'a> {
     pub(super) scratch: State,
     pub(super) group: Group,
     pub(super) changes: Vec<StackChange>,
-    /// What else whoever asked should know.
+    /// Warnings for the operator.
     pub(super) warnings: Vec<String>,
     pub(super) stack: StackId,
     pub(super) asker: Asker<'a>,
     before: &'a State,
     now: Timestamp,
-    /// Folded names of services that were there before and get new tasks.
+    /// Case-folded names of the existing services that get new tasks.
     rolled: BTreeSet<String>,
 }
 
@@ -77,7 +78,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Takes a part over, tried on the copy first.
+    /// Applies `part` to the scratch state and, if that succeeds, adds it to the transaction.
     pub(super) fn take(&mut self, part: Group) -> Result<(), Refused> {
         if part.is_empty() {
             return Ok(());
@@ -96,7 +97,8 @@ impl<'a> Draft<'a> {
         self.changes.push(StackChange::new(key, name, what));
     }
 
-    /// Plans a change of one service on the copy, takes it over and notes `what` happened, unless nothing did.
+    /// Plans a change to one service and adds it to the transaction. Records it as `what`, or as unchanged if
+    /// it has no effect.
     pub(super) fn revise(
         &mut self,
         ids: &mut IdSource,
@@ -136,21 +138,22 @@ impl<'a> Draft<'a> {
         Ok(effect)
     }
 
-    /// The number of restarts by force that a service is to have. The current one, as that somebody had it restarted
-    /// says nothing about what it is; one more where a service that it depends on gets new tasks, too.
+    /// Returns the `force_update` counter for a service. The current value is kept, because a manual restart
+    /// is not drift. It is incremented if the service must restart with a dependency.
     pub(super) fn force_update(&self, service: &Service, settings: &ServiceSettings) -> u64 {
         let current = self.scratch.revision(service.revision);
         let current = current.map_or(0, |current| current.template.force_update);
         current + u64::from(self.restarts(settings))
     }
 
-    /// Whether a service with these settings gets new tasks because one that it depends on does.
+    /// Returns whether a service with these settings must restart because one of its dependencies gets new
+    /// tasks.
     pub(super) fn restarts(&self, settings: &ServiceSettings) -> bool {
         let mut others = settings.depends_on.iter();
         others.any(|other| other.restart && self.rolled.contains(&fold_name(&other.service)))
     }
 
-    /// Adds to the last change how its service is and would be.
+    /// Adds the service's old and new spec to the last recorded change.
     fn tell_how(&mut self, id: ServiceId, effect: Effect) {
         let stored = self.before.service(id);
         let before = stored.and_then(|stored| self.before.spec_of(stored));
@@ -163,7 +166,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Adds to the last change that its service is pinned to another image now.
+    /// Adds the old and new image digest to the last recorded change, if they differ.
     fn tell_digest(&mut self, id: ServiceId) {
         let digest = |state: &State| {
             let revision = state.revision(state.service(id)?.revision)?;
@@ -175,7 +178,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// A thing of this name that is not the stack's is not taken over.
+    /// Rejects an existing object that does not belong to this stack.
     pub(super) fn check_owner(&self, kind: &str, name: &str, owner: Option<StackId>) -> Result<(), Refused> {
         if owner == Some(self.stack) {
             return Ok(());
@@ -195,7 +198,7 @@ impl<'a> Draft<'a> {
         )))
     }
 
-    /// Removes the services of the stack that are not among these names, which are folded.
+    /// Removes the stack's services that are not in `named`, which holds case-folded names.
     pub(super) fn remove_others(
         &mut self,
         ids: &mut IdSource,
@@ -216,7 +219,7 @@ impl<'a> Draft<'a> {
         live_services(&self.scratch, self.stack)
     }
 
-    /// What each service of the stack is to run, and its name.
+    /// Returns the desired revision and the name of each service in the stack.
     pub(super) fn services(&self) -> (BTreeMap<ServiceId, RevisionId>, BTreeMap<ServiceId, String>) {
         let live = self.live_services();
         let runs = live.iter().map(|service| (service.id, service.revision));
@@ -224,7 +227,8 @@ impl<'a> Draft<'a> {
         (runs.collect(), named.collect())
     }
 
-    /// The whole, with the number of the stack's newest revision once it is done. What goes is told last.
+    /// Returns the finished plan, with removals listed last. `revision` is the stack's newest revision number
+    /// after the request.
     pub(super) fn finish(mut self, revision: u64) -> StackPlan {
         self.changes.sort_by_key(|change| change.what == Done::Removed);
         let told = self
@@ -245,8 +249,11 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Guards of the parts speak of a state in which the parts before were written: those about things that this very
-    /// group makes go without saying, and those about ports that a service gives up in it.
+    /// Returns the combined group, without the guards that the transaction itself satisfies.
+    ///
+    /// Each part's guards assume that the earlier parts are applied, but the combined guards are checked
+    /// against the original state. So guards on objects that the transaction creates, and on ports that it
+    /// releases, are dropped.
     fn whole(self) -> Group {
         let (mut group, before) = (self.group, self.before);
         let made: BTreeSet<ObjectKey> = group
@@ -274,8 +281,10 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// Plans each service. One that is refused because another holds its port gets a second turn, after the others. If services
-/// swap ports, no order works: the rest is then planned as if all ports were free, and only the end state is checked.
+/// Plans each service with `act`, resolving port conflicts within the stack.
+///
+/// A service that fails because another holds its port is retried after the others. If services swap ports,
+/// no order works. The rest are then planned as if all ports were free, and only the final state is checked.
 pub(super) fn each_in_turn<'a, T: Copy>(
     draft: &mut Draft<'a>,
     all: impl IntoIterator<Item = T>,
@@ -284,7 +293,7 @@ pub(super) fn each_in_turn<'a, T: Copy>(
     let mut again = Vec::new();
     for one in all {
         match act(draft, one) {
-            // Others may need one that has to wait.
+            // Once a service is deferred, later ones may fail because they depend on it. Defer those too.
             Err(refused) if refused.ground == Ground::Taken || !again.is_empty() => again.push(one),
             done => done?,
         }
@@ -305,7 +314,7 @@ pub(super) fn each_in_turn<'a, T: Copy>(
         .map_or(Ok(()), Err)
 }
 
-/// Services of a stack that were not removed.
+/// Returns the services of a stack that have not been removed.
 #[must_use]
 pub fn live_services(state: &State, stack: StackId) -> Vec<Arc<Service>> {
     let services = state.stack_members(stack).filter_map(|key| match key {

@@ -1,4 +1,4 @@
-//! Rollouts that wait for an operator after a batch: a canary, or a release step by step.
+//! Pauses a rollout for operator approval after a batch, for canary and staged releases.
 
 use shoal_proto::reason::Reason;
 use shoal_proto::update::{Approval, PauseAfter, Rollout, RolloutState};
@@ -8,7 +8,8 @@ use super::super::slot::Facts;
 use super::{Round, is_replacement};
 
 impl Round<'_, '_> {
-    /// Whether the one batch that may go without a further word has begun, and there are slots for another.
+    /// Returns whether the approved batch has started and further slots are outdated, so that the next batch
+    /// needs approval.
     pub(super) fn needs_approval(&self, draft: &Draft<'_>) -> bool {
         let Some(rollout) = self.scope.rolling().filter(|_| !self.dirty.is_empty()) else {
             return false;
@@ -27,7 +28,8 @@ impl Round<'_, '_> {
         self.slots.values().any(has_begun)
     }
 
-    /// Pauses once that batch runs and was watched: until then its failures count as any do.
+    /// Pauses the rollout once the batch is running and has passed the monitoring period. Until then, its
+    /// failures count as usual.
     pub(super) fn ask_for_approval(&self, draft: &mut Draft<'_>, rollout: &mut Rollout) {
         if self.in_progress > 0 {
             return;
@@ -42,7 +44,7 @@ impl Round<'_, '_> {
         rollout.state = RolloutState::Paused;
         rollout.approval = Approval::Awaited;
         rollout.ended_at = Some(draft.now);
-        // The delay between batches passes while the operator looks.
+        // The delay between batches runs during the pause.
         rollout.batch_done_at = Some(draft.now);
     }
 }

@@ -1,5 +1,7 @@
-//! The progress deadline: a slot whose new task does not run in time counts as failed, so that an update that gets nowhere
-//! ends as its rules say. Told from stored times, and from when an agent last said something new.
+//! The progress deadline of a rollout.
+//!
+//! A slot counts as failed if its new task is not running in time, so a stalled update triggers the failure
+//! action. The deadline is computed from stored timestamps and from the agent's last progress report.
 
 use shoal_proto::reason::Reason;
 use shoal_proto::task::Task;
@@ -12,7 +14,8 @@ use super::Round;
 use crate::why::span;
 
 impl<'a> Round<'_, 'a> {
-    /// Whether the new task of a slot took too long; if not, when it will have.
+    /// Returns whether the slot has missed its deadline. Records the slot if so, and otherwise records the
+    /// deadline for a wake-up.
     pub(super) fn is_late(&mut self, facts: &Facts<'a>, draft: &Draft<'_>) -> bool {
         let Some(at) = self.deadline(facts, draft) else {
             return false;
@@ -25,7 +28,8 @@ impl<'a> Round<'_, 'a> {
         false
     }
 
-    /// When the new task of a slot should run at the latest; none while nothing is asked of one.
+    /// Returns the time by which the slot's new task must be running. Returns `None` if no deadline applies,
+    /// or while a dependency or `min_available` holds the task back.
     fn deadline(&self, facts: &Facts<'a>, draft: &Draft<'_>) -> Option<Timestamp> {
         let rollout = self.scope.rolling()?;
         let time_ms = Some(self.scope.policy().progress_deadline_ms).filter(|ms| *ms > 0)?;
@@ -41,7 +45,7 @@ impl<'a> Round<'_, 'a> {
             Some(rollout.started_at),
             rollout.resumed_at,
             task.plan.start_after().map(|(since, delay_ms)| since + delay_ms),
-            // An old task may take its time to stop.
+            // The time that the old task takes to stop does not count.
             self.leaves_until(facts),
             before
                 .filter(|before| !is_open(before))
@@ -51,7 +55,7 @@ impl<'a> Round<'_, 'a> {
         Some(begins.into_iter().flatten().max()? + time_ms)
     }
 
-    /// The task that is to run in a slot and does not yet: one that took another's place, on a node that answers.
+    /// Returns the slot's up-to-date replacement task if it has yet to start and is not on a lost node.
     fn coming(&self, facts: &Facts<'a>) -> Option<&'a Task> {
         let newest = facts.next.or(facts.main)?;
         let comes = is_open(newest) && newest.status.running_since.is_none();
@@ -59,7 +63,7 @@ impl<'a> Round<'_, 'a> {
         (wanted && !self.on_lost_node(newest)).then_some(newest)
     }
 
-    /// What is to be said of the first slot whose new task took too long.
+    /// Returns an error message for the first slot that missed its deadline.
     pub(super) fn late_words(&self, draft: &Draft<'_>) -> Option<String> {
         let facts = self.slots.get(self.late.first()?)?;
         let task = self.coming(facts)?;
@@ -79,14 +83,15 @@ impl<'a> Round<'_, 'a> {
     }
 }
 
-/// Why the old task of a slot goes on although the new one is prepared: too few others run. That is no fault of the
-/// new one.
+/// Returns the pending reason if `min_available` keeps the old task running although its replacement is
+/// ready. That delay does not count against the replacement.
 pub(super) fn stays_needed<'f>(facts: &Facts<'f>) -> Option<&'f Reason> {
     let pending = facts.main?.plan.pending.as_deref();
     pending.filter(|why| facts.next.is_some() && matches!(why, Reason::MinAvailable { .. }))
 }
 
-/// When its agent last said something new of a task that has a node. Who leads only now has heard nothing yet, and waits.
+/// Returns the time of the agent's last progress report for an assigned task. Reports are kept only in
+/// memory, so the result is never earlier than the start of this leader's term.
 fn moved_at(draft: &Draft<'_>, task: &Task) -> Option<Timestamp> {
     let seen = draft.seen.filter(|_| task.plan.node.is_some())?;
     let heard = seen.progress(task.id).map(|progress| progress.moved_at);

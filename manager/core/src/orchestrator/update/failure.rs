@@ -1,4 +1,4 @@
-//! What a rollout does when too many of its slots failed: it waits for the operator, goes on, or turns back.
+//! Applies a rollout's failure action (pause, continue or roll back) when too many slots have failed.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::Round;
 use crate::service::content_digest;
 use crate::service::resolve::put_on_ingress;
 
-/// One whole in the unit of `max_failure_ratio_ppm`.
+/// 100% in parts per million, the unit of `max_failure_ratio_ppm`.
 const WHOLE_PPM: u64 = 1_000_000;
 
 impl Round<'_, '_> {
@@ -26,7 +26,7 @@ impl Round<'_, '_> {
         self.failed.len() as u64 * WHOLE_PPM > accepted
     }
 
-    /// Carries out the failure action; none where it says to go on.
+    /// Applies the failure action and returns the changed service, or `None` if the action is to continue.
     pub(super) fn act_on_failures(&self, draft: &mut Draft<'_>, rollout: &Rollout) -> Option<Service> {
         let mut service = Service::clone(self.scope.service);
         let reason = Reason::TooManyFailures {
@@ -37,11 +37,12 @@ impl Round<'_, '_> {
         let back = match (self.scope.policy().failure_action, rollout.direction) {
             (FailureAction::Continue, _) => return None,
             (FailureAction::Rollback, Direction::Update) => turn_back(draft, self.scope, rollout, &reason),
-            // A rollback never starts another one.
+            // A failed rollback pauses instead of starting another rollback.
             (FailureAction::Rollback, Direction::Rollback) | (FailureAction::Pause, _) => None,
         };
         if let Some(back) = back {
-            // What failed is never the way back.
+            // The failed revision does not become `previous_revision`, so a later rollback never returns to
+            // it.
             let same = |id: &RevisionId| content_of(draft, *id) == content_of(draft, back.to);
             service.previous_revision = service.previous_revision.filter(|id| !same(id));
             service.revision = back.to;
@@ -59,7 +60,7 @@ impl Round<'_, '_> {
         Some(service)
     }
 
-    /// What the newest failed task of the rollout said.
+    /// Returns the exit reason of the most recently failed task, or else the progress deadline error.
     fn last_words(&self, draft: &Draft<'_>) -> String {
         let tasks = self
             .failed
@@ -76,7 +77,8 @@ impl Round<'_, '_> {
     }
 }
 
-/// The way back to the last content that ran everywhere, or to what the rollout started from.
+/// Creates a rollback to the last good revision, or else to the revision from which the rollout started.
+/// Returns `None` if neither differs from the failed template.
 fn turn_back(
     draft: &mut Draft<'_>,
     scope: &Scope<'_>,
@@ -88,7 +90,7 @@ fn turn_back(
     let mut others = others
         .filter_map(|id| draft.revision(id))
         .map(|older| as_now(scope, &older));
-    // With the ports of now it may be the very content that failed.
+    // After adjustment for the current ports, the older template may equal the one that failed.
     let older = others.find(|older| older.digest != scope.wanted.digest)?;
     let to = draft.repeat_revision(&older, scope.service.last_revision_number + 1);
     Some(Rollout {
@@ -108,7 +110,8 @@ fn turn_back(
     })
 }
 
-/// An older content with the ports that are published now: whether it needs the cluster's own network depends on them.
+/// Returns an older revision adjusted for the currently published ports, which determine whether it needs the
+/// ingress network.
 fn as_now(scope: &Scope<'_>, older: &Revision) -> Revision {
     let mut template = TaskTemplate::clone(&older.template);
     put_on_ingress(scope.state, &mut template, &scope.service.settings);
@@ -137,7 +140,7 @@ mod tests {
     use crate::fixture::Fixture;
     use crate::ids::IdSource;
 
-    /// A service on an internal network that publishes a port since its revision was made.
+    /// Creates a service on an internal network, and publishes a port after its revision was created.
     fn published() -> (Fixture, (ServiceId, RevisionId), NetworkId) {
         let mut fixture = Fixture::new();
         let own = subnet::ingress(fixture.state.cluster_spec()).unwrap();

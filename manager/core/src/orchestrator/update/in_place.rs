@@ -1,5 +1,7 @@
-//! Start-first where two tasks of a slot cannot be at once: the new one takes the place of the old one, as with stop-first,
-//! and the rollout says why. Who takes which place is the scheduler's.
+//! Reports why a start-first rollout fell back to stop-first.
+//!
+//! If two tasks of a slot cannot run at once, the scheduler lets the new task reuse the old task's
+//! reservation. This module only records the reason in the rollout status.
 
 use shoal_proto::reason::Reason;
 use shoal_proto::task::Task;
@@ -12,7 +14,7 @@ use crate::scheduler::node_view::NodeView;
 use crate::scheduler::{explain, volumes};
 
 impl Round<'_, '_> {
-    /// Tells it once in a rollout: what stood in the way of the first slot.
+    /// Records the reason for the first slot that fell back to stop-first. Does so once per rollout.
     pub(super) fn say_what_takes_places(&self, draft: &Draft<'_>, rollout: &mut Rollout) {
         if self.scope.policy().order != UpdateOrder::StartFirst || rollout.stop_first.is_some() {
             return;
@@ -26,7 +28,7 @@ impl Round<'_, '_> {
         rollout.stop_first = heir.and_then(|heir| self.why_not_beside(draft, heir));
     }
 
-    /// What a second copy lacked on each node.
+    /// Returns the reason why no node could run `heir` alongside its predecessor.
     fn why_not_beside(&self, draft: &Draft<'_>, heir: &Task) -> Option<Reason> {
         let revision = self.scope.state.revision(heir.plan.revision)?;
         if volumes::is_exclusive(&revision.template) {
@@ -38,7 +40,7 @@ impl Round<'_, '_> {
         let own = |view: &&NodeView| !self.scope.is_global() || Some(view.node.id) == heir.plan.node;
         let nodes = draft.nodes().iter().filter(own);
         let why = explain::no_suitable_node(&request, &Binding::Free, None, nodes);
-        // What was in the way may be gone by now: another slot may tell.
+        // The obstacle may have disappeared since placement. Another slot may provide a reason later.
         (why != Reason::NoSuitableNode(Vec::new())).then_some(why)
     }
 }

@@ -1,5 +1,7 @@
-//! Slots in which nothing runs any more are the first that get the new content: it may well be the cure. Where it has
-//! no place they get back what ran in them before, and the rollout comes to them again when that runs.
+//! Handles outdated slots that lose their task during a rollout.
+//!
+//! Such slots get the new template first, because it may fix the failure. If the new template fits on no
+//! node, the slot falls back to its old template, and the rollout returns to it once that task is running.
 
 use std::sync::Arc;
 
@@ -16,17 +18,19 @@ use crate::scheduler::node_view::NodeView;
 use crate::scheduler::succession::Succession;
 use crate::scheduler::{generic, volumes};
 
-/// When to look again whether the new content has a place by now: no task of it waits that would be tried.
+/// Interval for checking whether the new template fits. Polling is needed because no pending task triggers a
+/// retry.
 pub(super) const LOOK_MS: u64 = 5_000;
 
 impl<'a> Round<'_, 'a> {
-    /// Whether an outdated slot is none of the rollout's now.
+    /// Returns whether the rollout must skip an outdated slot in this step.
     pub(super) fn is_left_alone(&mut self, facts: &Facts<'a>, draft: &mut Draft<'_>) -> bool {
         let Some(main) = facts.main else {
             return false;
         };
         if facts.next.is_none() && self.on_lost_node(main) {
-            // It is replaced when the cluster's limit for lost nodes lets it, and holds up nobody until then.
+            // The eviction rate limit determines when this task is replaced. It must not block other slots
+            // until then.
             return true;
         }
         let returns = self.comes_back(facts, main) && !self.claims_place(facts, main, draft);
@@ -34,7 +38,8 @@ impl<'a> Round<'_, 'a> {
         returns
     }
 
-    /// Whether what ran in a slot has ended or is to leave its node, or that is lost, and the like of it is on its way.
+    /// Returns whether a slot is due for a new task of its old template, because its running task has ended,
+    /// must leave its node, or is on a lost node.
     fn comes_back(&self, facts: &Facts<'a>, main: &Task) -> bool {
         let ran = |task: &Task| task.status.running_since.is_some();
         let goes = self.on_lost_node(main) || matches!(self.scope.standing(main), Standing::Leaving(_));
@@ -44,14 +49,16 @@ impl<'a> Round<'_, 'a> {
             None if !is_open(main) => false,
             None => {
                 let before = main.plan.replaces();
-                // What is forgotten by now is taken for one that ran.
+                // Assume that a predecessor ran if it has already been deleted.
                 before.is_some_and(|(before, _)| self.scope.state.task(before).is_none_or(|it| ran(it)))
             }
         }
     }
 
-    /// Whether a task of the new content would find a place for this slot now, which no other slot counts on from then
-    /// on. It is looked for as the scheduler will, or the two would undo each other's work.
+    /// Returns whether the new template fits on a node for this slot, and if so reserves the capacity
+    /// tentatively.
+    ///
+    /// The check must agree with the scheduler's, or the two would keep undoing each other's work.
     fn claims_place(&mut self, facts: &Facts<'a>, main: &'a Arc<Task>, draft: &mut Draft<'_>) -> bool {
         let Some(mut request) = self.request(draft) else {
             return true;
@@ -61,7 +68,8 @@ impl<'a> Round<'_, 'a> {
         if let Some(counted) = live.find_map(|task| place_of(draft, task)) {
             request.leave(&counted.node);
         }
-        // What stands in for a lost task goes with it.
+        // If the main task is lost, the update replaces its substitute as well, so that reservation can be
+        // reused.
         let old = if self.on_lost_node(main) { newest } else { main };
         let Some((node, inherits)) = self.find(&request, (facts.key, old), draft) else {
             return false;
@@ -108,7 +116,7 @@ impl<'a> Round<'_, 'a> {
         found.map(|(_, view)| (view.id(), None))
     }
 
-    /// What the new content asks of a node.
+    /// Returns the placement requirements of the new template, including earlier tentative reservations.
     fn request(&self, draft: &Draft<'_>) -> Option<Request<'a>> {
         let scope = self.scope;
         self.request.clone().or_else(|| {
@@ -119,7 +127,7 @@ impl<'a> Round<'_, 'a> {
     }
 }
 
-/// The node on which a task is counted that is wanted there.
+/// Returns the node on which the task's reservation counts as an active replica.
 fn place_of<'d>(draft: &'d Draft<'_>, task: &Task) -> Option<&'d NodeView> {
     let view = draft.nodes().get(task.plan.node?)?;
     view.holds_wanted(task.id).then_some(view)

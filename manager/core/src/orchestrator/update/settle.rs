@@ -1,4 +1,4 @@
-//! How far a rollout is, whether it is over, and which content is known to be good.
+//! Updates the rollout status, detects completion, and tracks the last known good revision.
 
 use shoal_proto::id::RevisionId;
 use shoal_proto::reason::Reason;
@@ -11,7 +11,7 @@ use super::returns::LOOK_MS;
 use super::{Round, is_replacement};
 
 impl Round<'_, '_> {
-    /// Writes down how far the rollout is.
+    /// Updates the rollout's failure count, reason and state, and schedules the next wake-up.
     pub(super) fn settle(&self, draft: &mut Draft<'_>, rollout: Option<&mut Rollout>, nothing_begins: bool) {
         if let Some(rollout) = rollout.filter(|rollout| rollout.state == RolloutState::Running) {
             rollout.failed_slots = self.failed.len() as u64;
@@ -44,7 +44,8 @@ impl Round<'_, '_> {
             pending.or_else(|| stays_needed(facts))
         });
         if waits.is_none() && self.returns {
-            // The new content still has no place, though no task of it says so while the old one comes back.
+            // Keep the previous reason. The new template still does not fit, but no pending task reports that
+            // during the fallback.
             return;
         }
         if matches!(
@@ -60,7 +61,8 @@ impl Round<'_, '_> {
         }
     }
 
-    /// The newest revision that is known to be good: one is once every slot runs it and was watched long enough.
+    /// Returns the newest known good revision. A revision becomes good once it runs in every slot and has
+    /// passed the monitoring period.
     pub(super) fn good_revision(&self, draft: &mut Draft<'_>) -> Option<RevisionId> {
         let service = self.scope.service;
         let known = service.good_revision;

@@ -1,4 +1,4 @@
-//! In which order outdated slots are replaced.
+//! Determines the order in which outdated slots are replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,8 @@ use super::Round;
 use crate::scheduler::spread::value_of;
 
 impl Round<'_, '_> {
-    /// Those that do not run first, then those that must leave their node; among equals the zones take turns.
+    /// Sorts the outdated slots: first those that are not running, then those that must leave their node.
+    /// Ties alternate between zones.
     pub(super) fn put_in_order(&mut self) {
         let (scope, slots, turns) = (self.scope, self.slots, self.turns());
         self.dirty.sort_by_cached_key(|key| {
@@ -26,7 +27,8 @@ impl Round<'_, '_> {
         });
     }
 
-    /// The how-manieth of its zone each slot is, after those that are done. Zones are what the service is first spread over.
+    /// Returns each slot's position within its zone, counting up-to-date slots first. A zone is a value of
+    /// the service's first spread preference.
     fn turns(&self) -> BTreeMap<SlotKey, u32> {
         let first = self
             .scope

@@ -1,7 +1,9 @@
-//! Plain data as bytes in which equal values are equal, and fields without a say do not appear. Written, never read.
+//! A canonical serde encoding for hashing. There is no decoder.
 //!
-//! Without a say is false, zero, nothing, what is empty, and the first variant of an enum: one value of each type, so two
-//! different values never have the same bytes. `Some` always has one: an empty command is not the image's own.
+//! Struct fields with an *empty* value are omitted: `false`, zero, `None`, an empty string or collection, a
+//! struct with only empty fields, or the first variant of an enum if it has no data. Each type has at most
+//! one empty value, so different values never share an encoding. `Some` is never empty: an empty command
+//! differs from the image's default command.
 
 use std::fmt::Display;
 
@@ -10,7 +12,7 @@ use serde::ser::{
     SerializeTuple, SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 
-/// The bytes of a value.
+/// Returns the canonical encoding of a value. Panics if the value contains a float.
 pub(super) fn of(value: &impl Serialize) -> Vec<u8> {
     let mut out = Vec::new();
     value
@@ -19,7 +21,7 @@ pub(super) fn of(value: &impl Serialize) -> Vec<u8> {
     out
 }
 
-/// Whether a value may be left out where it is a field.
+/// Whether a value is empty, and is therefore omitted as a struct field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Say {
     Nothing,
@@ -32,7 +34,7 @@ impl Say {
     }
 }
 
-/// Only what is not plain data fails.
+/// The error for a value that has no canonical encoding.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct NotPlain(String);
@@ -45,7 +47,8 @@ impl serde::ser::Error for NotPlain {
 
 type Written = Result<Say, NotPlain>;
 
-/// Each value begins with a letter of its kind and has a known length or an end, so none runs into the next.
+/// The serializer. Each value starts with a type tag and has a fixed size, a length prefix or a terminator,
+/// so adjacent values are unambiguous.
 struct Writer<'a>(&'a mut Vec<u8>);
 
 impl<'a> Writer<'a> {
@@ -70,7 +73,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// A variant with something in it always has a say.
+    /// Starts an enum variant with data. Such a variant is never empty.
     fn variant(self, name: &str) -> Result<Parts<'a>, NotPlain> {
         let Writer(out) = self;
         Writer(out).text(b'v', name.as_bytes())?;
@@ -83,7 +86,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// The inside of a list, a map or a struct.
+/// Serializes the elements of a sequence, map or struct.
 struct Parts<'a> {
     out: &'a mut Vec<u8>,
     end: u8,
@@ -151,7 +154,7 @@ impl<'a> Serializer for Writer<'a> {
     fn serialize_u64(self, v: u64) -> Written {
         self.number(b'u', v.to_le_bytes())
     }
-    /// Numbers with a point have two zeros and no equality: nothing is compared by them.
+    /// Floats are rejected, because they have two zeros and no total equality.
     fn serialize_f32(self, v: f32) -> Written {
         Err(NotPlain::custom(format!("{v} has a point")))
     }
