@@ -1,6 +1,7 @@
-//! The addresses of this host, and which of them the other hosts should use.
+//! Selects the address that this host advertises to other hosts.
 //!
-//! Asked of the kernel through netlink; bridges and pairs that belong to containers do not count.
+//! The host's addresses are read from the kernel over netlink. Automatic selection skips loopback and
+//! link-local addresses, container bridges and veth pairs.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,7 +10,7 @@ use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with};
 use shoal_proto::overlay::DEVICE_PREFIX;
 
-/// Asks for all addresses.
+/// Netlink message type that requests interface addresses.
 const RTM_GETADDR: u16 = 22;
 const RTM_NEWADDR: u16 = 20;
 const NLMSG_ERROR: u16 = 2;
@@ -23,42 +24,44 @@ const IFADDRMSG_LEN: usize = 8;
 const BUFFER_LEN: usize = 64 * 1_024;
 const AF_INET: u8 = 2;
 
-/// One address of one interface.
+/// An IP address of a network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostAddress {
-    /// The interface's name.
+    /// The interface name, such as `eth0`.
     pub interface: String,
-    /// The address.
+    /// The address, without its prefix length.
     pub ip: IpAddr,
 }
 
-/// No address to advertise.
+/// Failure to select an advertise address.
 #[derive(Debug, thiserror::Error)]
 pub enum AddressError {
-    /// The kernel did not say.
+    /// The netlink request failed.
     #[error("the addresses of this host cannot be read")]
     Kernel(#[from] io::Error),
-    /// What was given is neither.
+    /// The `--advertise` value is neither an IP address nor an interface of this host.
     #[error("--advertise {given}: neither an address nor an interface of this host; it has {found}")]
     Unknown {
-        /// As given.
+        /// The `--advertise` value.
         given: String,
-        /// The host's addresses.
+        /// The host's addresses, formatted for the error message.
         found: String,
     },
-    /// More than one would do.
+    /// Several addresses qualify. Holds the formatted list.
     #[error("this host has several addresses, say which one the others should use with --advertise: {0}")]
     Ambiguous(String),
-    /// None would do.
+    /// No address qualifies.
     #[error("this host has no address that others could use: give one with --advertise")]
     None,
 }
 
-/// Where the others should reach a daemon that listens on `listen`: what was given (an address, an address with a port, or
-/// an interface), else the address listened on, else the only one the host has.
+/// Returns the address to advertise for a daemon that listens on `listen`.
+///
+/// In order of preference, this is `given` (an IP address, an address with a port, or an interface name), the
+/// listen address unless it is a wildcard, or the host's only usable address.
 ///
 /// # Errors
-/// When that is not one address.
+/// Fails if the host's addresses cannot be read, or if not exactly one address qualifies.
 pub fn advertised(given: Option<&str>, listen: SocketAddr) -> Result<SocketAddr, AddressError> {
     choose(given, listen, &host_addresses()?)
 }
@@ -88,7 +91,7 @@ fn choose(given: Option<&str>, listen: SocketAddr, all: &[HostAddress]) -> Resul
     only(&named).map(|ip| SocketAddr::new(ip, port))
 }
 
-/// The only IPv4 address, else the only IPv6 one.
+/// Returns the only IPv4 address or, if there is no IPv4 address, the only IPv6 address.
 fn only(addresses: &[&HostAddress]) -> Result<IpAddr, AddressError> {
     for wanted in [IpAddr::is_ipv4 as fn(&IpAddr) -> bool, IpAddr::is_ipv6] {
         let found: Vec<&&HostAddress> = addresses.iter().filter(|address| wanted(&address.ip)).collect();
@@ -120,12 +123,12 @@ fn is_usable(address: &HostAddress) -> bool {
         && !containers.iter().any(|word| address.interface.starts_with(word))
 }
 
-/// All addresses of this host's interfaces.
+/// Returns the addresses of all of this host's interfaces.
 ///
 /// # Errors
-/// When the kernel does not answer.
+/// Fails if the netlink request fails or its response is malformed.
 pub fn host_addresses() -> io::Result<Vec<HostAddress>> {
-    // Protocol 0 of netlink is the one for links and addresses.
+    // The default protocol, 0, is `NETLINK_ROUTE`.
     let socket = socket_with(
         AddressFamily::NETLINK,
         SocketType::RAW,
@@ -211,7 +214,7 @@ fn read_address(message: &[u8]) -> Option<HostAddress> {
     })
 }
 
-/// IPv6 addresses come without a label.
+/// Looks up an interface name by index. Netlink sends no label with IPv6 addresses.
 fn interface_name(index: u32) -> Option<String> {
     for entry in std::fs::read_dir("/sys/class/net").ok()?.flatten() {
         let found = std::fs::read_to_string(entry.path().join("ifindex")).ok()?;

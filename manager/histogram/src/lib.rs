@@ -1,46 +1,49 @@
-//! Histograms that keep nothing. openraft counts its own batches and latencies in the crate of this name, whose tables
-//! for sixteen resolutions take 20 MiB as soon as the first number is counted: two thirds of what an idle manager may
-//! use. Shoal never reads those statistics. This holds what openraft compiles against, and must not grow.
+//! No-op replacement for the `base2histogram` crate.
+//!
+//! openraft records its batch sizes and latencies with that crate, which allocates 20 MiB of tables for
+//! sixteen resolutions on the first sample. That is two thirds of an idle manager's memory budget, and Shoal
+//! never reads the statistics. This crate provides only the API that openraft compiles against, and must not
+//! grow beyond it.
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Takes numbers and forgets them.
+/// A histogram that discards all samples.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Histogram<T = ()>(PhantomData<T>);
 
 impl<T> Histogram<T> {
-    /// An empty one.
+    /// Creates an empty histogram.
     #[must_use]
     pub const fn new() -> Self {
         Self(PhantomData)
     }
 
-    /// Forgets a number.
+    /// Discards a sample.
     pub fn record(&mut self, _value: u64) {}
 
-    /// Forgets a number that came `_count` times.
+    /// Discards `_count` samples of the same value.
     pub fn record_n(&mut self, _value: u64, _count: u64) {}
 
-    /// Nothing was counted.
+    /// Returns all-zero statistics.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats::default()
     }
 }
 
-/// What a histogram would tell: here always zeros.
+/// Percentiles of a histogram. Always zero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PercentileStats {
-    /// How many numbers.
+    /// Number of samples.
     pub samples: u64,
-    /// Half of them are at most this.
+    /// The median.
     pub p50: u64,
-    /// Nine tenths of them are at most this.
+    /// The 90th percentile.
     pub p90: u64,
-    /// 99 % of them are at most this.
+    /// The 99th percentile.
     pub p99: u64,
-    /// 99.9 % of them are at most this.
+    /// The 99.9th percentile.
     pub p99_9: u64,
 }
 
@@ -50,18 +53,18 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// A drawing of histograms: here of none.
+/// A chart of histograms. Always empty.
 #[derive(Debug, Default)]
 pub struct AsciiChart;
 
 impl AsciiChart {
-    /// An empty one.
+    /// Creates an empty chart.
     #[must_use]
     pub const fn new() -> Self {
         Self
     }
 
-    /// Leaves a histogram out.
+    /// Discards the histogram and returns the chart unchanged.
     #[must_use]
     pub fn add(self, _name: &str, _histogram: Histogram) -> Self {
         self

@@ -1,4 +1,5 @@
-//! The doors of a manager that is alone, over real TLS: an operator asks, an agent is told, reports, and is believed.
+//! Tests of a single manager's gRPC API over real TLS, and the fake agent and request builders that the other
+//! API tests share.
 
 use std::time::Duration;
 
@@ -40,14 +41,14 @@ pub(super) async fn channel(house: &House, credentials: &shoal_proto::identity::
     dial(&house.address.to_string(), expect, &live).await.unwrap()
 }
 
-/// Whether a manager without state waits on an agent's host.
+/// Whether a manager that has not joined a cluster runs on the agent's host, ready for promotion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ManagerThere {
     No,
     Waits,
 }
 
-/// An agent that does what it is told at once.
+/// A fake agent with an open session. The test drives it.
 pub(super) struct Agent {
     pub(super) client: DispatcherClient<Channel>,
     pub(super) up: mpsc::Sender<wire::SessionUp>,
@@ -122,7 +123,7 @@ impl Agent {
         })
     }
 
-    /// The next word that fits.
+    /// Skips messages from the manager until the closure returns a value for one.
     pub(super) async fn told<T>(&mut self, mut fits: impl FnMut(Message) -> Option<T>) -> T {
         let next = async {
             loop {
@@ -135,7 +136,7 @@ impl Agent {
         tokio::time::timeout(SOON, next).await.unwrap()
     }
 
-    /// The next set or change of it that names tasks.
+    /// Waits for the next complete or incremental assignment set that contains tasks.
     pub(super) async fn assigned(&mut self) -> wire::Assignments {
         self.told(|word| match word {
             Message::Assignments(set) if !set.tasks.is_empty() => Some(set),
@@ -294,7 +295,7 @@ async fn a_repeated_request_gets_the_first_answer_and_another_of_that_name_is_re
     house.manager.stop().await;
 }
 
-/// Whoever only asks is told the same, and nothing is there afterwards.
+/// Checks that a dry run is validated like a real request and writes no state.
 async fn the_same_is_refused_without_a_write(control: &mut ControlClient<Channel>) {
     let dry = |number: u128, spec: wire::ServiceSpec| wire::CreateServiceRequest {
         dry_run: true,
@@ -311,7 +312,7 @@ async fn the_same_is_refused_without_a_write(control: &mut ControlClient<Channel
     assert_eq!(good, wire::ServiceWritten::default());
     let listed = control.list_services(wire::ListRequest::default()).await.unwrap();
     assert_eq!(listed.into_inner().services, []);
-    // The same request may be carried out afterwards.
+    // A dry run does not use up its request id.
     let made = control
         .create_service(create(91, web()))
         .await
@@ -465,7 +466,7 @@ async fn a_second_live_session_of_one_node_from_another_boot_is_refused() {
         error.message().contains("has a live session from 127.0.0.1:"),
         "{error}"
     );
-    // The same boot of the same machine is the same agent coming back.
+    // A session from the same boot of the same machine is a reconnect, and is accepted.
     let back = Agent::session(&house, &credentials, "one", "boot-a")
         .await
         .unwrap();

@@ -1,4 +1,5 @@
-//! Bytes of secrets and configs, uploaded before the call that names their digest. They are never logged.
+//! Handles `UploadBlob`. Clients upload the content of a secret or config first, and refer to it by digest in
+//! a later request. The content never appears in log output.
 
 use shoal_core::state::blob::{BLOB_BYTES_MAX, BLOB_CHUNK_BYTES_MAX, Bytes, Chunk};
 use shoal_core::state::limit::PROPOSAL_GROUPS_MAX;
@@ -36,7 +37,7 @@ pub(super) async fn upload(
     }))
 }
 
-/// Deletes the content of removed secrets and configs before its hour is over, if the new content would not fit otherwise.
+/// Deletes unused blobs before their one-hour grace period ends, if the new blob would not fit otherwise.
 async fn evict_unused(api: &Api, digest: Digest, size: u64, cause: &Cause) -> Result<(), Status> {
     let state = api.inner.machine.state();
     if state.blob(&digest).is_some() {
@@ -50,7 +51,8 @@ async fn evict_unused(api: &Api, digest: Digest, size: u64, cause: &Cause) -> Re
                 .change(Change::BlobDelete(*digest));
             group
         };
-        // A blob that has gained a user meanwhile stays, and the upload then reports the limit.
+        // The guard keeps a blob that has come into use in the meantime. The upload then fails with the limit
+        // error.
         api.propose(Proposal::new(
             api.inner.leader.now(),
             cause.clone(),
@@ -74,7 +76,8 @@ async fn collect(mut chunks: Streaming<wire::BlobChunk>) -> Result<Vec<u8>, Stat
     Ok(bytes)
 }
 
-/// What must still be written: nothing but a sign of use for bytes that are here.
+/// Splits the content into the chunks to propose. For a blob that is empty or already stored, returns one
+/// empty chunk, which marks the blob as recently used.
 fn pieces(api: &Api, digest: Digest, bytes: &[u8]) -> Vec<Chunk> {
     let total_bytes = bytes.len() as u64;
     let piece = |offset: usize, bytes: &[u8]| Chunk {

@@ -1,7 +1,8 @@
-//! The door to the certificate authority: admissions and renewals, and the managers' way in and out of the Raft group.
+//! The `shoal.v1.Ca` gRPC service: issues and renews certificates, and adds managers to and removes them from
+//! the Raft group.
 //!
-//! Decides nothing about who is admitted (`ca` does) and signs only what has been committed. Carried out by the leader: the
-//! forwarding layer brings every call there.
+//! Admission decisions are made in `crate::ca`. This module commits a decision through Raft first and signs
+//! the certificate afterwards. The forwarding layer sends every call except `GetRootCa` to the leader.
 
 mod group;
 mod issue;
@@ -26,12 +27,12 @@ use crate::machine::{Reply, StateMachine};
 use crate::peers::Peers;
 use crate::raft::RaftHandle;
 
-/// How often an admission that met a concurrent change is decided anew.
+/// Maximum number of attempts for a write that conflicts with concurrent changes.
 const ATTEMPTS: usize = 5;
-/// Larger requests of this service are refused unread.
+/// Maximum request size. Larger requests are rejected without being decoded.
 const MESSAGE_MAX_BYTES: usize = 64 * 1_024;
 
-/// Serves `shoal.v1.Ca`.
+/// Implements the `shoal.v1.Ca` gRPC service.
 #[derive(Clone)]
 pub struct CaService {
     inner: Arc<Inner>,
@@ -53,7 +54,7 @@ impl std::fmt::Debug for CaService {
 }
 
 impl CaService {
-    /// The service of one manager.
+    /// Creates the service for the manager with the given identity.
     #[must_use]
     pub fn new(
         identity: Identity,
@@ -76,7 +77,7 @@ impl CaService {
         }
     }
 
-    /// For tonic.
+    /// Wraps the service in a tonic server that limits the request size.
     #[must_use]
     pub fn into_server(self) -> CaServer<Self> {
         CaServer::new(self).max_decoding_message_size(MESSAGE_MAX_BYTES)
@@ -165,7 +166,8 @@ impl Ca for CaService {
     }
 }
 
-/// Time for certificates: never behind what is stored.
+/// Returns the time to use for certificates: the system time, but never earlier than the newest timestamp in
+/// the state.
 fn now(state: &State) -> Timestamp {
     system_now().max(state.newest_time())
 }
@@ -190,7 +192,7 @@ fn refused(refusal: &Refusal) -> Status {
     }
 }
 
-/// host:port of every manager.
+/// Returns the `host:port` address of every manager.
 fn managers(state: &State) -> Vec<String> {
     state
         .nodes()

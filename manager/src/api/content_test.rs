@@ -1,4 +1,4 @@
-//! Bytes over the doors: secrets only where they are used, stacks, images that nodes fetch.
+//! API tests of secrets, stacks, image pulls and watch history.
 
 use std::collections::BTreeMap;
 
@@ -211,13 +211,13 @@ async fn a_stack_is_deployed_listed_and_taken_down_with_all_that_is_its_own() {
     let empty = applied.wait_for(|_| {
         let state = machine.state();
         state.stacks().count() + state.services().count() + state.secrets().count() + state.networks().count()
-            == 1 // The cluster's own network stays.
+            == 1 // The ingress network remains.
     });
     tokio::time::timeout(SOON, empty).await.unwrap().unwrap();
     house.manager.stop().await;
 }
 
-/// The image of a stack revision's first service.
+/// Returns the image of the first service in a stack revision.
 fn image_of(detail: &wire::StackRevisionDetail) -> String {
     let template = detail.services[0].template.clone().unwrap();
     template.container.unwrap().image
@@ -322,7 +322,7 @@ async fn a_secret_tells_its_versions_and_who_uses_which() {
     service.name = "shop_web".to_owned();
     for number in 1..=5_u8 {
         let digest = upload(&mut control, &[number]).await;
-        // The third version is used by nobody: its service is deployed without.
+        // Versions 3 and 4 stay unused: the service is deployed without the secret.
         let mut service = service.clone();
         if number == 3 || number == 4 {
             let template = service.template.as_mut().unwrap();
@@ -378,7 +378,8 @@ async fn a_secret_tells_its_versions_and_who_uses_which() {
     house.manager.stop().await;
 }
 
-/// Opens the second connection as asked, and can have every image but those that are called broken.
+/// Opens the bulk connection on request and responds to image pulls. Pulls fail for image names that start
+/// with `broken`.
 async fn answer_pulls(mut agent: Agent) {
     let open = agent
         .told(|word| match word {

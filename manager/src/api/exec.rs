@@ -1,5 +1,5 @@
-//! Commands that operators run beside tasks: finds the task and its node, says in the log who runs what, and joins the
-//! operator's call to the node's end.
+//! Handles `Exec`: resolves the task and its node, logs the operator and the command, and relays the streams
+//! between the client and the node's agent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::control::{Answers, Runs, service_or_task};
 use super::dispatcher::{Pipe, Talk};
 use super::read::Freshness;
 
-/// Whoever calls says within this time what to run.
+/// Time limit for the client's start message.
 const START_WAIT: Duration = Duration::from_secs(10);
 
 pub(super) async fn exec(
@@ -72,7 +72,7 @@ async fn start(said: &mut Streaming<wire::ExecUp>) -> Result<wire::ExecStart, St
     }
 }
 
-/// The words of a command's call.
+/// Pipe protocol for an exec call.
 struct Exec;
 
 impl Talk for Exec {
@@ -106,7 +106,8 @@ impl Talk for Exec {
     }
 }
 
-/// A task by its name or id; of a service, the running one with the lowest slot.
+/// Resolves a reference to a live task. For a service, prefers running tasks, and among those the lowest
+/// slot.
 fn task_meant(state: &State, wanted: &str) -> Result<Arc<Task>, Status> {
     match service_or_task(state, wanted)? {
         Runs::Service(service) => {
@@ -128,7 +129,8 @@ fn task_meant(state: &State, wanted: &str) -> Result<Arc<Task>, Status> {
     }
 }
 
-/// Its container may be there. One that is not healthy yet is looked into as well; whether it runs is the node's to say.
+/// Returns whether the task may have a container. This includes tasks that are not healthy yet; the node
+/// decides whether the container is running.
 fn is_live(task: &Task) -> bool {
     task.plan.node.is_some() && !task.status.state.is_terminal()
 }

@@ -1,4 +1,5 @@
-//! Commands beside tasks: bytes both ways between an operator and an agent, and what becomes of them when one is gone.
+//! Tests of `Exec`: streaming in both directions between a client and an agent, and cleanup when either side
+//! disconnects.
 
 use shoal_proto::identity::Role;
 use shoal_proto::wire;
@@ -17,16 +18,17 @@ use tonic::{Code, Status, Streaming};
 use super::api_test::{Agent, SOON, channel, create, operator, web};
 use crate::testing::House;
 
-/// What an agent does with a command.
+/// The fake agent's behaviour during a command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Does {
-    /// Says what it hears, and ends with 3 when it hears no more.
+    /// Echoes the input, and exits with code 3 at the end of the input.
     Echo,
-    /// Is gone when it hears something.
+    /// Disconnects at the first input.
     Die,
 }
 
-/// Opens one pipe as asked and carries out one command; returns what it was asked to run when the pipe is closed.
+/// Opens one pipe on request and serves one command. Returns the agent and the received command once the pipe
+/// closes.
 async fn carry_out(mut agent: Agent, does: Does) -> (Agent, wire::RunInTask) {
     let open = agent
         .told(|word| match word {
@@ -77,7 +79,8 @@ async fn carry_out(mut agent: Agent, does: Does) -> (Agent, wire::RunInTask) {
     (agent, ran.unwrap())
 }
 
-/// An agent with a task of `web`, about to carry out one command.
+/// Starts a fake agent that runs a task of `web` and serves one command. Returns the task id and the agent's
+/// handle.
 async fn one_task(house: &House, does: Does) -> (String, JoinHandle<(Agent, wire::RunInTask)>) {
     let mut agent = Agent::come(house, "one").await;
     operator(house)

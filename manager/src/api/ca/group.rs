@@ -1,5 +1,7 @@
-//! The managers' way in and out of the Raft group: first the group, then the node's plan, so that a crash in between is
-//! made good by asking again.
+//! Handles `JoinRaft` and `LeaveRaft`.
+//!
+//! Both change the Raft membership first and the node's plan second, so retrying the request repairs a crash
+//! between the two steps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +20,7 @@ use crate::ca::Refusal;
 use crate::keeper;
 use crate::raft::{Manager, MembershipError};
 
-/// How long a new manager may take to catch up.
+/// Time limit for a new manager to catch up with the Raft log.
 const CATCH_UP: Duration = Duration::from_secs(60);
 
 impl CaService {
@@ -74,8 +76,9 @@ impl CaService {
             .any(|voter| voter.raft_id == manager.raft_id);
         match members.of_node(&manager.node) {
             Some(known) if known.raft_id != manager.raft_id => {
-                // It comes with an empty log: the member that it was is no more. So a join whose answer was lost, and
-                // which began anew, is not held up for ever by its own first try.
+                // The node joins with a new Raft id and an empty log, so its previous member is gone.
+                // Removing that member ensures that a join which restarted after a lost response is not
+                // blocked forever by its first attempt.
                 raft.remove_manager(known.raft_id).await?;
                 raft.add_manager(manager, CATCH_UP).await
             }
@@ -98,7 +101,7 @@ impl CaService {
         }
         self.write_node(caller, id, "leave of a manager", |group, state, node| {
             if node.plan.keys.agent.is_none() {
-                // A host without any daemon of ours is no node.
+                // Without an agent, the host has no Shoal daemon left, so the node is deleted.
                 keeper::forget(group, state, node, now(state));
                 return;
             }

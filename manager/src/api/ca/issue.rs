@@ -1,4 +1,5 @@
-//! First certificates and fresh ones: who asks and for what, the decision of `ca` written, and only then signed.
+//! Handles `IssueCertificate` and `RenewCertificate`: parses the request, commits the admission decision, and
+//! only then signs the certificate.
 
 use std::sync::PoisonError;
 use std::time::Instant;
@@ -19,7 +20,7 @@ use crate::ca::{
 };
 
 impl CaService {
-    /// Decides and writes, again when something changed in between; then signs.
+    /// Makes the admission decision and commits it, retrying on conflicts, then signs the certificate.
     async fn carry_out(
         &self,
         cause: &Cause,
@@ -32,7 +33,8 @@ impl CaService {
             let authority = Self::authority(&state)?;
             let admission = decide(&state, &authority).map_err(|refusal| refused(&refusal))?;
             if admission.group.is_empty() {
-                // A leader that was replaced unawares would hand out the roots of yesterday.
+                // Without a write, leadership must be confirmed: a deposed leader would hand out outdated
+                // root certificates.
                 self.inner
                     .raft
                     .read_barrier()
@@ -47,7 +49,8 @@ impl CaService {
                     other => other?,
                 }
             }
-            // By the state that holds the admission: a rotation may have gone on without waiting for this node.
+            // Sign with the state after the commit. A CA rotation may have advanced without waiting for this
+            // node.
             let issued = sign(&self.inner.machine.state(), key, &admission.identity)?;
             return Ok((issued, admission.warnings));
         }
@@ -90,7 +93,9 @@ impl CaService {
         })
     }
 
-    /// Who vouches for the host: the manager on whose own socket the call came, or the certificate shown, if it may.
+    /// Returns the identity that vouches for the joining host, if any: the manager that received the call on
+    /// its local socket, or the member that presented a certificate. Fails if that certificate is expired or
+    /// no longer valid.
     fn voucher(&self, caller: &Caller) -> Result<Option<Identity>, Status> {
         if let Who::Local { .. } = caller.who {
             let me = self.inner.identity;

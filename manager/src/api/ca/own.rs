@@ -1,4 +1,4 @@
-//! This manager's own certificate, renewed by whoever leads.
+//! Renews this manager's own certificate through the current leader.
 
 use std::time::Duration;
 
@@ -15,13 +15,13 @@ use super::{CaService, now};
 use crate::ca::rotation;
 use crate::identity::Renewer;
 
-/// How long a call waits for a leader.
+/// Time limit for a leader to become known.
 const LEADER_WAIT: Duration = Duration::from_secs(4);
 
 #[async_trait::async_trait]
 impl Renewer for CaService {
-    /// The leader signs for itself; the others ask it. The channel is dialled with the certificate that is to be renewed,
-    /// which may have expired.
+    /// Signs locally on the leader, and calls the leader from a follower. The connection authenticates with
+    /// the certificate being renewed, which may have expired.
     async fn renew(&self, current: &Credentials, key: &PrivateKey) -> Result<Credentials, JoinError> {
         if let Some(channel) = self.leader_elsewhere().await? {
             let answer = CaClient::new(channel)
@@ -55,7 +55,7 @@ impl Renewer for CaService {
 }
 
 impl CaService {
-    /// A channel to the leader; none where this manager leads.
+    /// Returns a channel to the leader, or `None` if this manager is the leader.
     async fn leader_elsewhere(&self) -> Result<Option<Channel>, Status> {
         let mut leadership = self.inner.raft.leadership();
         let known = leadership.wait_for(|now| now.may_decide() || (!now.am_leader() && now.leader.is_some()));

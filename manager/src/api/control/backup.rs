@@ -1,4 +1,5 @@
-//! Streams a backup of the state to an operator, who encrypts it. See [`shoal_proto::cluster_backup`].
+//! Handles `BackupCluster`: streams a snapshot of the state to the client, which encrypts it. See
+//! [`shoal_proto::cluster_backup`] for the format.
 
 use futures::StreamExt as _;
 use shoal_core::state::State;
@@ -15,7 +16,7 @@ use crate::api::read::Freshness;
 use crate::api::write::Intent;
 use crate::api::{Api, fault, one_of};
 
-/// Each backup in progress holds an encoded copy of the state in memory.
+/// Maximum number of concurrent backups. Each holds an encoded copy of the state in memory.
 pub(crate) const BACKUPS_MAX: usize = 3;
 
 pub(super) async fn stream(
@@ -24,7 +25,7 @@ pub(super) async fn stream(
 ) -> Answer<Answers<wire::BackupChunk>> {
     let operator = operator(&request)?;
     let permit = one_of(&api.inner.backups, "cluster backups", BACKUPS_MAX)?;
-    // Read before the state, so that the backup holds everything up to this time.
+    // Take the timestamp before reading the state, so that the backup contains every write up to that time.
     let created_at = api.inner.leader.now();
     let state = api.view(Freshness::Linearizable).await?.state;
     tracing::info!(operator, index = state.index(), "sending a cluster backup");
@@ -47,7 +48,8 @@ pub(super) async fn stream(
     )))
 }
 
-/// Stores the time of a backup whose last chunk has been sent. A failure does not spoil the backup.
+/// Records the backup time after the last chunk has been sent. A failure is only logged, because the backup
+/// is still valid.
 async fn record(api: Api, created_at: Timestamp) {
     if api.inner.machine.state().level() < 2 {
         return;

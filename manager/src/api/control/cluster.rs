@@ -1,4 +1,4 @@
-//! The cluster itself: who leads, its rules, and the tokens that admit to it.
+//! Cluster handlers: status, spec updates, purge and join tokens.
 
 use std::time::Duration;
 
@@ -19,9 +19,9 @@ use crate::api::write::{Intent, Outcome, check_version, client_level, keep_newer
 use crate::api::{Api, managers};
 use crate::ca::{Authority, kept, open_token, requested_token, reusable_token, rotate_token, rotation};
 
-/// Problems listed in one status.
+/// Maximum number of problems in a status response.
 const PROBLEMS_MAX: usize = 100;
-/// A manager that lacks more entries is lagging.
+/// A manager that is more than this many log entries behind is reported as lagging.
 const LAG_ENTRIES: u64 = 5_000;
 
 pub(super) async fn status(
@@ -87,7 +87,7 @@ pub(super) async fn status(
     Ok(view.answer(message))
 }
 
-/// Writes what `edit` makes of the cluster, if that is something else.
+/// Applies `edit` to the cluster object and writes the result if it changed.
 pub(super) async fn change(
     api: &Api,
     intent: &Intent,
@@ -188,7 +188,8 @@ pub(super) async fn purge(api: &Api, request: Request<wire::PurgeClusterRequest>
     Ok(Response::new(outcome.await?.done()))
 }
 
-/// Nodes that are behind for longer than anything waits for them.
+/// Returns a warning for each node that has made no progress on its assignments for longer than the
+/// acknowledgement timeout.
 fn lagging(api: &Api, view: &View) -> Vec<String> {
     let limit = Duration::from_millis(view.state.cluster_spec().ack_timeout_ms);
     let lagging = api.inner.sessions.lagging(limit).into_iter();
@@ -261,7 +262,7 @@ pub(super) async fn join_token(
     Ok(revealed(api, &token))
 }
 
-/// A token for one use; a repeat of the request gets the same one.
+/// Creates a one-use join token. Retrying the request returns the same token.
 async fn one_use_token(
     api: &Api,
     caller: &Caller,

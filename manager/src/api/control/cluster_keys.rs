@@ -1,4 +1,5 @@
-//! What guards the cluster: its root and its unlock key. Here they are changed on paper; each daemon follows by itself.
+//! Handles CA rotation and autolock. These handlers only update the cluster object; each daemon applies the
+//! change on its own.
 
 use shoal_proto::cluster::{Autolock, ShutOut};
 use shoal_proto::unlock_key::UnlockKey;

@@ -1,4 +1,5 @@
-//! Configs, where they are not like secrets: one is shown with its current bytes.
+//! Config handlers. Unlike a secret, a config is returned with its content. The logic shared with secrets is
+//! in `content`.
 
 use shoal_core::state::State;
 use shoal_proto::content::ContentVersion;
@@ -33,7 +34,7 @@ pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer
     }))
 }
 
-/// The bytes that whoever asks for them gets now.
+/// Returns the content of the latest version.
 fn current_bytes(state: &State, versions: &[ContentVersion]) -> Result<Vec<u8>, Status> {
     let current = versions
         .last()

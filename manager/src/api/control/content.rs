@@ -1,5 +1,4 @@
-//! What operators do alike with secrets and configs: list, make of bytes that were uploaded before, remove when nothing
-//! uses them.
+//! Handlers shared by secrets and configs: list, create from an uploaded blob, and remove if unused.
 
 use std::sync::Arc;
 
@@ -18,7 +17,8 @@ use crate::api::read::{Freshness, View};
 use crate::api::write::{Intent, open};
 use crate::api::{Api, refs};
 
-/// Those that pass the filters, who uses them, and the moment they were looked at.
+/// Returns the view that was read, the secrets or configs that match the filters, and the services that use
+/// them.
 pub(super) async fn list<I: ContentId, T>(
     api: &Api,
     request: Request<wire::ListRequest>,

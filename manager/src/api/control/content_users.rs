@@ -1,4 +1,5 @@
-//! Who has to do with which version of a secret or config: services whose tasks see it, and those that could go back to it.
+//! Finds the services that use each version of a secret or config, either currently or in a revision that
+//! they can roll back to.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use shoal_proto::content::Content;
 use shoal_proto::service::Revision;
 use shoal_proto::wire;
 
-/// Services by version, the newest version first.
+/// Returns one entry per version and service, newest version first.
 pub(super) fn users<I: ContentId>(state: &State, content: &Content<I>) -> Vec<wire::ContentUser> {
     let mut found: BTreeMap<(u64, String), bool> = BTreeMap::new();
     for revision in state.revisions_using(&content.id.key()) {
@@ -32,7 +33,7 @@ pub(super) fn users<I: ContentId>(state: &State, content: &Content<I>) -> Vec<wi
     users
 }
 
-/// Whether the service wants this revision, or has tasks of it that go on.
+/// Returns whether the revision is its service's current one, or still has active tasks.
 fn is_run(state: &State, revision: &Revision) -> bool {
     let service = state.service(revision.service);
     service.is_some_and(|service| service.removed_at.is_none() && service.revision == revision.id)
@@ -41,7 +42,8 @@ fn is_run(state: &State, revision: &Revision) -> bool {
             .any(|task| task.plan.desired.wants_to_run() && !task.status.state.is_terminal())
 }
 
-/// A stack remembers the names of services that are gone.
+/// Returns the name of the revision's service. For a deleted service, the name comes from the stack's
+/// history.
 fn service_name(state: &State, revision: &Revision) -> String {
     if let Some(service) = state.service(revision.service) {
         return service.name.clone();

@@ -1,5 +1,5 @@
-//! How the nodes reach each other: asks every agent at once, waits for none longer than it must. What follows from the
-//! answers is `finding`'s.
+//! Handles `DiagnoseNetwork`: queries all agents concurrently, with a timeout, for their network status, and
+//! passes the reports to `findings`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::api::Api;
 use crate::api::dispatcher::{BulkAnswer, Question, ask_once};
 use crate::api::read::Freshness;
 
-/// A node that has not applied what was decided before the question is waited for so long before it is called late.
+/// Time that a node has to apply the changes committed before the request. After that it is reported as late.
 const APPLY_WAIT: Duration = Duration::from_millis(1_500);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
@@ -83,7 +83,8 @@ fn heard(node: &Node, seen: &Result<wire::NetworkReport, String>, late: bool) ->
     })
 }
 
-/// The nodes that have not applied what the state asks of them now.
+/// Returns the ready nodes that have not applied their assignments up to the index of `state`, after a short
+/// grace period.
 async fn late(api: &Api, state: &State) -> BTreeSet<NodeId> {
     let ready: Vec<NodeId> = state
         .nodes()
@@ -108,7 +109,7 @@ async fn late(api: &Api, state: &State) -> BTreeSet<NodeId> {
     }
 }
 
-/// What an agent says of its network, or why it says nothing.
+/// Requests a node's network report. The error is a message for the operator.
 pub(super) async fn ask_one(api: &Api, node: &Node) -> Result<wire::NetworkReport, String> {
     match ask_once(api, node.id, Question::Network).await? {
         BulkAnswer::Network(seen) => Ok(seen),

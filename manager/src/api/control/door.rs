@@ -1,4 +1,4 @@
-//! The door itself: one line per method, from the wire to the handler of the thing that is asked about.
+//! Implements the generated `Control` trait. Each method delegates to the handler in its resource's module.
 
 use shoal_proto::id::{ConfigId, SecretId};
 use shoal_proto::wire;

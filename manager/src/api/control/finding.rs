@@ -1,5 +1,5 @@
-//! From what all agents say of their network to what is wrong with it, in words that name the nodes, the cause and what
-//! would mend it. Pure.
+//! Derives network problems from the agents' reports. Each finding names the nodes, the cause and the remedy.
+//! Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,26 +7,26 @@ use shoal_proto::id::NodeId;
 use shoal_proto::overlay::{OVERLAY_PORT, WIREGUARD_PORT};
 use shoal_proto::reach::{PROBE_PORT, Reach, Trouble};
 
-/// What one node said.
+/// One node's input to the network diagnosis.
 #[derive(Debug, Clone)]
 pub(super) struct Heard {
-    /// Which.
     pub(super) node: NodeId,
-    /// Its hostname.
+    /// The node's hostname.
     pub(super) name: String,
-    /// Why it said nothing.
+    /// The error, if the agent did not respond.
     pub(super) silent: Option<String>,
-    /// What it says is not as it should be.
+    /// Local network problems that the agent detected.
     pub(super) problems: Vec<String>,
-    /// Largest packet of its tunnel; 0: none.
+    /// MTU of the node's tunnel, or 0 if it has none.
     pub(super) tunnel_mtu: u32,
-    /// Index it had applied, where that is not enough.
+    /// The index that the node has applied, if it is lagging.
     pub(super) late_at: Option<u64>,
-    /// How it reaches the others.
+    /// Probe results for the other nodes.
     pub(super) reaches: Vec<Reach>,
 }
 
-/// What is wrong, the nodes' own problems first: they are often the cause of what follows.
+/// Returns all findings. Local problems come first, because they often cause the connectivity problems that
+/// follow.
 pub(super) fn findings(heard: &[Heard]) -> Vec<String> {
     let mut found = Vec::new();
     for one in heard {
@@ -44,7 +44,7 @@ pub(super) fn findings(heard: &[Heard]) -> Vec<String> {
     found
 }
 
-/// Packets that fit one tunnel and not the other are lost without a word.
+/// Reports differing tunnel MTUs. Packets that fit one tunnel but not the other are dropped silently.
 fn tunnels_of_different_sizes(heard: &[Heard]) -> Option<String> {
     let sizes: BTreeSet<u32> = heard
         .iter()
@@ -69,7 +69,8 @@ fn tunnels_of_different_sizes(heard: &[Heard]) -> Option<String> {
     ))
 }
 
-/// Troubles between two nodes, once for both directions where they are the same.
+/// Reports connectivity problems between pairs of nodes. A problem that is the same in both directions is
+/// reported once.
 fn pairs(heard: &[Heard]) -> Vec<String> {
     let names: BTreeMap<NodeId, &Heard> = heard.iter().map(|one| (one.node, one)).collect();
     let mut troubles = BTreeMap::new();
@@ -82,7 +83,7 @@ fn pairs(heard: &[Heard]) -> Vec<String> {
     }
     let mut found = Vec::new();
     for ((from, to), (trouble, loss)) in &troubles {
-        // A node that was removed meanwhile is nobody's trouble.
+        // Skip peers that were removed in the meantime.
         let (Some(one), Some(other)) = (names.get(from), names.get(to)) else {
             continue;
         };

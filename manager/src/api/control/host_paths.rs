@@ -1,5 +1,5 @@
-//! Folders and files of the hosts that tasks are to see: a task whose node lacks one fails only where it starts, so the nodes
-//! are asked when it is deployed. What nobody answers is not known to be missing.
+//! Checks at deploy time that the sources of bind mounts exist on the nodes. Otherwise a missing path would
+//! only show when a task fails to start. Nodes that do not respond produce no warning.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,8 @@ use shoal_proto::wire;
 use crate::api::Api;
 use crate::api::dispatcher::{BulkAnswer, Question, ask_once};
 
-/// Nodes that take new tasks, have an agent in touch, and are right for these, whatever else runs there.
+/// Returns the active, connected nodes that are suitable for the template, regardless of the tasks that
+/// already run on them.
 pub(super) fn takers(api: &Api, state: &State, template: &TaskTemplate) -> Vec<NodeId> {
     let fit = Fit::of_anyone(template);
     let nodes = state.nodes().filter(|node| {
@@ -27,7 +28,7 @@ pub(super) fn takers(api: &Api, state: &State, template: &TaskTemplate) -> Vec<N
     nodes.map(|node| node.id).collect()
 }
 
-/// A warning for each path that is not there where tasks could come.
+/// Returns a warning for each bind mount source that is missing on a node eligible for its service.
 pub(super) async fn missing(api: &Api, state: &State, services: &[ServiceSpec]) -> Vec<String> {
     let mut asked: BTreeMap<NodeId, BTreeSet<&str>> = BTreeMap::new();
     let mut wanted = Vec::new();
@@ -69,7 +70,8 @@ pub(super) async fn missing(api: &Api, state: &State, services: &[ServiceSpec]) 
     warnings
 }
 
-/// What tasks see of their host, but for what is made where it is missing, and what each node calls by another name.
+/// Returns the bind mount sources to check. Skips those that are created on demand, and templated ones, which
+/// differ by node.
 fn paths(template: &TaskTemplate) -> impl Iterator<Item = &str> {
     let mounts = template.container.mounts.iter();
     mounts.filter_map(|mount| match &mount.kind {

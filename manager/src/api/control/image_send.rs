@@ -1,4 +1,4 @@
-//! An image from an operator to one node: joins the operator's call to the node's Engine.
+//! Handles `SendImage`: relays an image from the client to one node's Docker Engine.
 
 use futures::StreamExt as _;
 use shoal_proto::wire::{self, bulk_down, bulk_up, send_image_up as up};
@@ -34,7 +34,7 @@ pub(super) async fn send(api: &Api, request: Request<Streaming<wire::SendImageUp
     }))
 }
 
-/// The words with which an image is sent.
+/// Pipe protocol for an image upload.
 struct Sending;
 
 impl Talk for Sending {

@@ -1,4 +1,5 @@
-//! The images on the nodes: which nodes have one, and the deletion of those that no kept revision names.
+//! Images on the nodes: finds the nodes that have an image, and prunes images that no retained revision
+//! refers to.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,20 +15,21 @@ use super::{Answer, registry, volume};
 use crate::api::Api;
 use crate::api::dispatcher::{BulkAnswer, Question, ask_once};
 
-/// Interval between two checks whether the set of kept images has changed.
+/// Interval between checks for changes to the set of images to keep.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
-/// Rounds of pruning after a change. The last container of an image is deleted a little after its revision.
+/// Extra pruning rounds after a change. They are needed because an image's last container is deleted shortly
+/// after its revision.
 const PRUNE_ROUNDS: u32 = 3;
-/// Without a change, pruning runs at every so many checks, for nodes that were down.
+/// Number of checks after which pruning runs even without a change, to cover nodes that were down.
 const PRUNE_ANYWAY_EVERY: u32 = 360;
-/// How long a node may take to pull an image for an inspection, or to prune.
+/// Time limit for a node to prune, or to pull an image for an inspection.
 const NODE_WAIT: Duration = Duration::from_secs(300);
 
 fn is_ready(node: &Node) -> bool {
     node.status.state == NodeState::Ready
 }
 
-/// Agents of level 1 do not know these requests.
+/// Returns whether the node's agent supports the image requests. Level 1 agents do not.
 fn is_supported(node: &Node) -> bool {
     node.status
         .description
@@ -50,7 +52,7 @@ pub(super) async fn inspect(
     Ok(Response::new(
         match volume::asked(api, node.id, (pull, NODE_WAIT), |_| {}).await {
             Ok(()) => inspect_on_all(api, &state, &asked.image).await,
-            // The task reports the failed pull.
+            // The task will report the failed pull.
             Err(_) => found,
         },
     ))
@@ -85,7 +87,8 @@ async fn inspect_on_all(api: &Api, state: &State, image: &str) -> wire::ImageIns
     found
 }
 
-/// Sends the kept images to every node while this manager leads and the cluster prunes images.
+/// Background loop that sends every node the list of images to keep. Active only on the leader, with image
+/// pruning enabled and scheduling not paused.
 pub(crate) async fn prune(api: Api) {
     let (mut last, mut quiet_checks) = (BTreeSet::new(), 0_u32);
     while api
@@ -121,7 +124,7 @@ pub(crate) async fn prune(api: Api) {
             .filter(|node| is_ready(node) && is_supported(node))
             .map(|node| node.id)
             .collect();
-        // A node that fails logs why, and gets the request again in the next round.
+        // Errors are ignored: the node logs the failure and receives the request again in the next round.
         join_all(
             nodes
                 .into_iter()

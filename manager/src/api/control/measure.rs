@@ -1,4 +1,5 @@
-//! What tasks use of their nodes: asks every agent concerned at once, and names those that do not answer.
+//! Handles `MeasureTasks`: queries the agents concurrently for the resource usage of tasks, and lists the
+//! nodes that did not respond.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::api::dispatcher::{BulkAnswer, Question, ask_once};
 use crate::api::read::Freshness;
 use crate::api::{Api, refs};
 
-/// Things that one call may name.
+/// Maximum number of services, nodes and tasks in one request.
 const REFS_MAX: usize = 1_000;
 
 pub(super) async fn measure(
@@ -72,7 +73,7 @@ fn wanted(api: &Api, state: &State, refs: &[String]) -> Result<Vec<Arc<Task>>, S
     Ok(found)
 }
 
-/// Of what a node has measured, the tasks that were asked for.
+/// Keeps the usage entries of the requested tasks, and adds task and node names to them.
 fn named(
     state: &State,
     tasks: &BTreeMap<TaskId, Arc<Task>>,

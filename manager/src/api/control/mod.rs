@@ -1,4 +1,18 @@
-//! `shoal.v1.Control`: what operators ask. The door has one line per method; each thing's handlers are in its own file.
+//! The `shoal.v1.Control` gRPC service: the API that operators use through the CLI.
+//!
+//! The generated trait is implemented with one delegating line per method, and the handlers are grouped by
+//! resource: cluster, node, service, stack, task, network, volume and so on. A handler takes one of three
+//! forms:
+//!
+//! - A read takes a `View` of the state, which is linearizable unless the request allows stale data, and
+//!   converts objects to their wire types.
+//! - A write validates the request, builds an `Intent` from the caller and the request id, and passes a
+//!   planning closure to `Api::write`. The closure may run several times, for example after a conflict, and
+//!   does not run at all for a retry of a request that was already committed.
+//! - A request for data that only the nodes have, such as volumes, images or resource usage, goes to the
+//!   agents through the dispatcher.
+//!
+//! Authorization and forwarding to the leader happen before a request reaches a handler.
 
 mod backup;
 mod cluster;
@@ -52,7 +66,7 @@ pub(crate) use simulate::SIMULATIONS_MAX;
 pub(crate) use task::{Progress, Runs, progress, row as task_row, service_or_task};
 pub(super) use volume_mover::run as move_volumes;
 
-/// Serves operators.
+/// Implements the `shoal.v1.Control` gRPC service.
 #[derive(Clone)]
 pub struct ControlService(pub(crate) Api);
 

@@ -1,4 +1,5 @@
-//! Networks: they are made with their subnet, listed and removed; what was asked for never changes.
+//! Network handlers: list, get, create and remove. The subnet is assigned at creation, and the spec is
+//! immutable.
 
 use futures::future::join_all;
 use shoal_core::allocator::address;
@@ -86,8 +87,8 @@ pub(super) async fn create(api: &Api, request: Request<wire::CreateNetworkReques
     outcome.created(Kind::Network).map(tonic::Response::new)
 }
 
-/// Refuses networks that are to be made with larger packets than a node's tunnel takes: their tasks would fail one by one.
-/// Nodes that do not answer may take them.
+/// Rejects new networks with an MTU option above the tunnel MTU of any node, because each of their tasks
+/// would fail. Nodes that do not respond are ignored.
 pub(super) async fn check_mtu(api: &Api, made: &[&NetworkSpec]) -> Result<(), Status> {
     let asks = |spec: &&NetworkSpec| {
         let text = spec.driver_options.get(OPTION_MTU)?;
@@ -107,7 +108,7 @@ pub(super) async fn check_mtu(api: &Api, made: &[&NetworkSpec]) -> Result<(), St
             let most = if sealed { seen.sealed_mtu } else { seen.tunnel_mtu };
             (most, node)
         });
-        // Zero is of a node that does not know yet.
+        // Zero means that the node does not know its MTU yet.
         let least = most.filter(|(most, _)| *most > 0).min();
         if let Some((most, node)) = least.filter(|(most, _)| mtu > *most) {
             return Err(Status::invalid_argument(format!(

@@ -1,4 +1,4 @@
-//! Nodes: listed, shown, and what an operator may change of their plan in place.
+//! Node handlers: list, get and update.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,7 +86,8 @@ pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer
     Ok(view.answer(node.as_ref().into()))
 }
 
-/// The node that is meant; `self` is that of the manager that answers, as with `docker node inspect self`.
+/// Resolves a node reference. `self` is the node of the manager that serves the request, as in `docker node
+/// inspect self`.
 pub(super) fn meant(api: &Api, state: &State, wanted: &str) -> Result<Arc<Node>, Status> {
     if wanted != "self" {
         return refs::node(state, wanted);
@@ -95,7 +96,7 @@ pub(super) fn meant(api: &Api, state: &State, wanted: &str) -> Result<Arc<Node>,
     own.ok_or_else(|| Status::not_found("this manager's own node is not known"))
 }
 
-/// What is to change of a node's plan in place.
+/// The parsed changes of an `UpdateNode` request.
 struct Wanted {
     availability: Option<Availability>,
     role: Option<Role>,

@@ -1,5 +1,8 @@
-//! `node rm`. The request marks the node, and the leader's keeper drains it, takes it out of Raft and revokes it. A forced
-//! removal, or that of a node which is down, happens at once.
+//! Handles `RemoveNode`.
+//!
+//! The request only marks the node. The leader's housekeeping then drains it, removes it from Raft and
+//! revokes its certificates. A forced removal, or the removal of a node that is down, takes effect
+//! immediately.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +21,7 @@ use crate::api::write::{Intent, open};
 use crate::api::{Api, fault, refs};
 use crate::keeper;
 
-/// How long a request without `detach` waits for the drain.
+/// Time that a request without `detach` waits for the drain.
 const WAIT: Duration = Duration::from_secs(10 * 60);
 
 pub(super) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>) -> Answer<wire::Done> {
@@ -59,7 +62,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
             Ok(group)
         })
         .await?;
-    // A repeated call only waits again.
+    // A retried request skips the closure above, so resolve the node here and wait again.
     let meant = meant.or_else(|| refs::node(&outcome.state, &asked.r#ref).ok().map(|node| node.id));
     let mut done = outcome.done();
     if let Some(meant) = meant.filter(|_| !asked.detach) {
@@ -69,7 +72,7 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveNodeRequest>)
     Ok(Response::new(done))
 }
 
-/// Refuses to remove a node that holds data which a service needs.
+/// Rejects the removal if the node holds a volume that a service needs.
 fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
     let needed = needed_on(state, node.id);
     if needed.is_empty() {
@@ -101,7 +104,8 @@ fn check_volumes(state: &State, node: &Node) -> Result<(), Status> {
     )))
 }
 
-/// Waits until the node is gone. Returns a warning if another leader has to finish the removal.
+/// Waits until the node is removed. Returns a warning if leadership moves first, in which case the new leader
+/// finishes the removal.
 async fn wait(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
     let machine = api.inner.machine.clone();
     let (mut applied, mut leads) = (machine.applied(), api.inner.leader.leads());
@@ -113,7 +117,7 @@ async fn wait(api: &Api, id: NodeId) -> Result<Option<String>, Status> {
     };
     tokio::select! {
         _ = tokio::time::timeout(WAIT, applied.wait_for(has_ended)) => {}
-        // A leader that is removed itself hands over first, and never sees its own end.
+        // A leader that removes its own node transfers leadership first, and never sees the removal complete.
         _ = leads.wait_for(Option::is_none) => {
             return Ok(Some(format!("the leadership moved meanwhile; the new leader goes on, see `shoal node ls` for node {id}")));
         }

@@ -1,5 +1,7 @@
-//! Promotion and demotion: the plan says what a node should be, and this waits until it is. A promotion hands a one-use
-//! token through the agent; a demotion is carried out by the leader's keeper.
+//! Node promotion and demotion.
+//!
+//! The node's plan records the desired role, and the request waits until the actual role matches. A promotion
+//! sends a one-use join token to the node's agent. A demotion is performed by the leader's housekeeping.
 
 use std::time::Duration;
 
@@ -15,12 +17,12 @@ use tonic::Status;
 use crate::api::{Api, fault};
 use crate::ca::{Authority, one_use_token, open_token};
 
-/// How long a promotion's token is good.
+/// Lifetime of a promotion token.
 const TOKEN_MS: u64 = 10 * 60 * 1_000;
-/// How long a call waits for a role to change; it goes on after that.
+/// Time that a request waits for the role change. The change continues in the background afterwards.
 const FOLLOW: Duration = Duration::from_secs(60);
 
-/// Whether this node can take this role, with what to do where it cannot.
+/// Validates that the node can take the role. The error includes the remedy.
 pub(super) async fn check(api: &Api, node: &Node, role: Role) -> Result<(), Status> {
     if node.plan.role == role {
         return Ok(());
@@ -61,7 +63,7 @@ fn check_promotion(api: &Api, node: &Node) -> Result<(), Status> {
     )))
 }
 
-/// Makes the token of a promotion.
+/// Creates the one-use join token for a promotion, and adds its registration to `group`.
 pub(super) fn token(group: &mut Group, plan: &Plan<'_>, node: &Node) -> Result<String, Status> {
     let cluster = plan
         .state
@@ -76,8 +78,8 @@ pub(super) fn token(group: &mut Group, plan: &Plan<'_>, node: &Node) -> Result<S
     Ok(token.reveal().to_string())
 }
 
-/// Hands the token over where there is one, and waits until the node is what it should be. Answers what to know when it
-/// takes longer.
+/// Sends the promotion token, if any, to the agent and waits until the node has the role. Returns a warning
+/// on a timeout or a leader change.
 pub(super) async fn follow(
     api: &Api,
     node: NodeId,
@@ -117,7 +119,7 @@ pub(super) async fn follow(
     )])
 }
 
-/// What stands in the way of a demotion, as far as it is known.
+/// Returns the reason that a demotion is blocked, as a message suffix. Empty if the reason is unknown.
 async fn standstill(api: &Api, node: NodeId, role: Role) -> String {
     let state = api.inner.machine.state();
     let Some(node) = state.node(node) else {

@@ -1,4 +1,5 @@
-//! `shoal rebalance`: the core says which tasks would be placed elsewhere today, and those are asked to move.
+//! Handles `Rebalance`: finds the tasks that the scheduler would place on other nodes given the current
+//! state, and marks them to be moved.
 
 use shoal_core::scheduler::rebalance::{self, Move};
 use shoal_core::simulate::{End, Fate};

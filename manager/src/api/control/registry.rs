@@ -1,4 +1,5 @@
-//! Credentials for registries, sealed in the cluster; and the digest behind a tag, asked through a node's Engine.
+//! Registry handlers: stores credentials in the cluster state, which is encrypted at rest, and resolves image
+//! tags to digests through a node's Docker Engine.
 
 use shoal_core::state::{Group, Object, State};
 use shoal_proto::object::Meta;
@@ -13,10 +14,10 @@ use crate::api::filters::Filters;
 use crate::api::read::Freshness;
 use crate::api::write::{Intent, open};
 
-/// A registry is asked for at most this long, over at most this many nodes.
+/// Time limit for resolving a tag through one node. At most `RESOLVE_NODES_MAX` nodes are tried.
 const RESOLVE_WAIT: std::time::Duration = std::time::Duration::from_secs(20);
 const RESOLVE_NODES_MAX: usize = 3;
-/// Longest password or token, bytes.
+/// Maximum length of a password or token.
 const PASSWORD_BYTES_MAX: usize = 16 * 1024;
 
 pub(super) async fn list(
@@ -77,7 +78,7 @@ pub(super) async fn logout(api: &Api, request: Request<wire::RemoveRequest>) -> 
     Ok(Response::new(outcome.done()))
 }
 
-/// The name under which a registry's credentials are kept.
+/// Normalizes a registry address to the host name that its credentials are stored under.
 fn canonical(host: &str) -> &str {
     let bare = host.trim_start_matches("https://").trim_start_matches("http://");
     let bare = bare.split('/').next().unwrap_or(bare);
@@ -115,7 +116,7 @@ fn put(group: &mut Group, state: &State, wanted: Registry) {
     }
 }
 
-/// Keeps a credential that came with another call; an absent or empty one is none.
+/// Stores a credential that is attached to another request. Ignores one that is absent or has no host.
 pub(super) fn keep(
     group: &mut Group,
     state: &State,
@@ -159,7 +160,8 @@ pub(super) async fn resolve_image(
     }))
 }
 
-/// An image with the request's credential, or else the one that the cluster keeps for its registry.
+/// Builds the agent request for an image, with the given credential or else the one stored for the image's
+/// registry.
 pub(super) fn with_credential(
     state: &State,
     image: &str,
@@ -182,7 +184,8 @@ pub(super) fn with_credential(
     }
 }
 
-/// Asks through one node. The registry's own words when it says no.
+/// Resolves a tag through one node. If the registry rejects the request, returns the registry's error
+/// message.
 async fn ask_one(
     api: &Api,
     node: shoal_proto::id::NodeId,

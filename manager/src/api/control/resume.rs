@@ -1,4 +1,5 @@
-//! The pause after a restore: lists where the nodes differ from the backup, and resumes scheduling.
+//! The scheduling pause after a cluster restore: lists the differences between the nodes and the backup, and
+//! handles `ResumeScheduling`.
 
 use std::time::Duration;
 
@@ -15,10 +16,10 @@ use super::{Answer, task, volume};
 use crate::api::Api;
 use crate::api::write::{Intent, open};
 
-/// How long a resume waits for the sessions of agents that have just joined or reconnected.
+/// Time that a resume waits for the sessions of agents that have just joined or reconnected.
 const SESSION_GRACE: Duration = Duration::from_secs(3);
 
-/// The status of the pause, if scheduling is paused.
+/// Returns the status of the pause, or `None` if scheduling is not paused.
 pub(super) async fn status(api: &Api, state: &State, with_differences: bool) -> Option<wire::PausedRestore> {
     let restore = state.cluster()?.restore.filter(|restore| restore.paused)?;
     let mut differences = Vec::new();

@@ -1,4 +1,5 @@
-//! Secrets, where they are not like configs: nobody but a task is ever shown their bytes.
+//! Secret handlers. They return metadata only: a secret's content is exposed only to tasks. The logic shared
+//! with configs is in `content`.
 
 use shoal_proto::id::SecretId;
 use shoal_proto::wire;

@@ -1,4 +1,4 @@
-//! Services: from a spec to a planned change (the core plans), and lists of what there is.
+//! Service handlers. They validate requests and build responses; `shoal_core::service` plans the changes.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::api::read::{Freshness, View};
 use crate::api::write::{Intent, Outcome, check_version, client_level, keep_newer_fields, open};
 use crate::api::{Api, refs};
 
-/// Services of one call of scale.
+/// Maximum number of services in one scale request.
 const SCALES_MAX: usize = 200;
 
 pub(super) async fn list(
@@ -164,7 +164,7 @@ pub(super) async fn create(
     warned(written(&outcome, None), taken)
 }
 
-/// Where something else has a port that is published from now on.
+/// Returns warnings for newly published ports that are already in use on a node.
 async fn taken(api: &Api, spec: &ServiceSpec) -> Vec<String> {
     let state = api.inner.machine.state();
     taken_ports::warnings(api, &state, std::slice::from_ref(spec)).await
@@ -243,7 +243,7 @@ pub(super) async fn rollback(
     .await
 }
 
-/// What a rollback brings back.
+/// Converts a request's `settings` flag to a rollback scope.
 pub(super) const fn scope(settings: bool) -> RollbackScope {
     if settings {
         RollbackScope::ContentAndSettings
@@ -328,14 +328,14 @@ fn scaled(plan: &mut Plan<'_>, scales: &[wire::Scale], writer: &str) -> Result<G
     Ok(all)
 }
 
-/// What is kept together with a change.
+/// Records that are written in the same transaction as a service change.
 #[derive(Default)]
 struct Findings<'a> {
     credential: Option<&'a wire::RegistryCredential>,
     volumes: Found,
 }
 
-/// Changes one service, which must be at the version the caller saw.
+/// Applies `revise` to one service. Fails unless the service is at `version`; 0 matches any version.
 async fn change(
     api: &Api,
     intent: &Intent,
@@ -392,7 +392,6 @@ fn written(outcome: &Outcome, meant: Option<ServiceId>) -> Answer<wire::ServiceW
     }))
 }
 
-/// A refusal of the core, with its code.
 #[cfg(test)]
 #[path = "service_test.rs"]
 mod tests;

@@ -1,4 +1,4 @@
-//! What is told of services, on a state that no leader has looked at.
+//! Tests of service rows on a state that the leader has not reconciled yet.
 
 use shoal_core::ids::IdSource;
 use shoal_core::service::revise::{Request, create};

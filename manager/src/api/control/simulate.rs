@@ -1,4 +1,4 @@
-//! `shoal simulate`: reads which nodes are meant, lets the core play it through on a copy of the state, and answers.
+//! Handles `Simulate`: resolves the nodes to kill or drain, and runs the simulation on a copy of the state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::{Answer, node};
 use crate::api::read::Freshness;
 use crate::api::{Api, one_of};
 
-/// Simulations that go on at once at one manager: each takes a thread for as long as it lasts.
+/// Maximum number of concurrent simulations per manager. Each occupies a thread until it finishes.
 pub(crate) const SIMULATIONS_MAX: usize = 2;
 
 pub(super) async fn simulate(api: &Api, request: Request<wire::SimulateRequest>) -> Answer<wire::Simulation> {
@@ -40,7 +40,8 @@ pub(super) async fn simulate(api: &Api, request: Request<wire::SimulateRequest>)
     Ok(view.answer(message))
 }
 
-/// What somebody finds who thinks long about a state: on a thread of its own, and few at a time.
+/// Runs an expensive computation over the state on a blocking thread. Fails if `SIMULATIONS_MAX` computations
+/// are already running.
 pub(super) async fn played<T: Send + 'static>(
     api: &Api,
     state: &Arc<State>,

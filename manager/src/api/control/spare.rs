@@ -1,4 +1,5 @@
-//! Whether any one node may be lost, as `cluster status` tells it: asked of the core, on a thread of its own.
+//! Checks for `cluster status` whether the tasks could be rescheduled after the loss of any single node. The
+//! simulation runs on a blocking thread.
 
 use std::sync::Arc;
 

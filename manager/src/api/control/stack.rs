@@ -1,4 +1,4 @@
-//! Stacks: one deployment is one transaction; an unchanged file changes nothing.
+//! Stack handlers. Each deploy is one transaction, and deploying an unchanged file is a no-op.
 
 use std::sync::Arc;
 
@@ -107,7 +107,8 @@ pub(super) async fn deploy(
     Ok(answer)
 }
 
-/// Reports a first deploy that lost the race for its names to another first deploy as overtaken.
+/// Replaces the name conflict of two concurrent first deploys of a stack with an error that explains the
+/// race. Returns other errors unchanged.
 fn overtaken(api: &Api, before: &State, stack: &str, status: Status) -> Status {
     let is_new =
         before.stack_named(stack).is_none() && api.inner.machine.state().stack_named(stack).is_some();
@@ -119,7 +120,8 @@ fn overtaken(api: &Api, before: &State, stack: &str, status: Status) -> Status {
     ))
 }
 
-/// A plan that was made of another revision than is there now is not carried out.
+/// Implements `--if-revision`: fails if the stack's latest revision is not the one that the plan was made
+/// for.
 fn check_revision(state: &State, stack: &str, wanted: Option<u64>) -> Result<(), Status> {
     let newest = state.stack_named(stack).and_then(|stack| stack.revisions.last());
     let newest = newest.map_or(0, |revision| revision.number);
@@ -196,7 +198,7 @@ fn asker<'a>(intent: &'a Intent, writer: &'a str, dry_run: bool) -> Asker<'a> {
     }
 }
 
-/// Writes what is planned, and answers what that does to each thing.
+/// Commits the plan that `make` returns, and responds with the change to each object.
 async fn carry_out(
     api: &Api,
     intent: &Intent,
@@ -213,13 +215,13 @@ async fn carry_out(
         .await?;
     let answer = match told {
         Some(told) => told,
-        // Nothing was planned: the call is a repeat of one that was carried out.
+        // The closure did not run, so this is a retry of a request that was already committed.
         None => again(&outcome, stack)?,
     };
     Ok(Response::new(stack_answer::deployed(answer, outcome.index)))
 }
 
-/// What a call that was carried out before has changed.
+/// Rebuilds the response for a retried request from the objects that the original request wrote.
 fn again(outcome: &Outcome, stack: &str) -> Result<StackDeployed, Status> {
     let state = &outcome.state;
     let stack = refs::stack(state, stack)?;

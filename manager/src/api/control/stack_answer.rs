@@ -1,11 +1,11 @@
-//! What is told of an order about a stack, as messages.
+//! Converts the results of stack operations to their wire types.
 
 use shoal_core::stack::answer::{SpecNames, StackChange, StackDeployed};
 use shoal_proto::wire;
 
 use crate::api::write::id_of;
 
-/// The whole, done at this index of the log.
+/// Converts the result of a stack operation that was committed at log index `index`.
 pub(super) fn deployed(answer: StackDeployed, index: u64) -> wire::StackDeployed {
     wire::StackDeployed {
         id: answer.id.to_string(),

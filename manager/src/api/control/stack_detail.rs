@@ -1,4 +1,4 @@
-//! Tells one revision of a stack in full.
+//! Handles `GetStackRevision`: returns one stack revision with the full specs of its services.
 
 use shoal_core::stack::detail::{name, names, service};
 use shoal_core::stack::history;

@@ -1,4 +1,4 @@
-//! Where the tasks of a planned deployment would be: the leader decides on a copy of the state. Writes nothing.
+//! Predicts task placement for a dry-run deploy by running the scheduler on a copy of the state. Read-only.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ use tonic::Status;
 
 use crate::api::{Api, one_of};
 
-/// Adds to each service that changes where its tasks would be, and why some would have no place.
+/// Adds to each changed service the nodes that its tasks would run on, and the reasons that tasks would stay
+/// pending. Adds only a warning if the manager is at its simulation limit.
 pub(super) async fn tell(
     api: &Api,
     (state, group): (State, Group),

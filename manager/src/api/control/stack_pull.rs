@@ -1,5 +1,5 @@
-//! Images fetched before a deployment needs them: by each node that could run a task of the stack, one after the other.
-//! Writes nothing.
+//! Handles `PullStack`: pulls a stack's images ahead of a deploy, on every node that could run its tasks.
+//! Nodes pull concurrently, each one image at a time. The cluster state is not changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ use crate::api::read::Freshness;
 use crate::api::write::{Intent, open};
 use crate::api::{Api, one_of, refs};
 
-/// Answers that wait for a slow reader.
+/// Number of results buffered for a slow client.
 const WAITING_MAX: usize = 64;
 
 pub(super) async fn pull(
@@ -81,7 +81,7 @@ pub(super) async fn pull(
     Ok(Response::new(Box::pin(ReceiverStream::new(pulled))))
 }
 
-/// The state as it would be once the spec was deployed.
+/// Returns the state that would result from deploying `spec`.
 async fn planned(api: &Api, intent: &Intent, spec: &StackSpec) -> Result<State, Status> {
     let writer = intent.writer();
     let order = StackOrder {
@@ -106,7 +106,7 @@ async fn planned(api: &Api, intent: &Intent, spec: &StackSpec) -> Result<State, 
     after.ok_or_else(|| Status::internal("the deployment was not planned"))
 }
 
-/// The images of a stack's services, for each node that takes tasks and fits one of them.
+/// Returns the images to pull on each node that is eligible for at least one of the stack's services.
 fn wanted(api: &Api, state: &State, stack: &str) -> Result<BTreeMap<NodeId, BTreeSet<String>>, Status> {
     let stack = refs::stack(state, stack)?;
     let mut wanted: BTreeMap<NodeId, BTreeSet<String>> = BTreeMap::new();

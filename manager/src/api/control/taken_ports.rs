@@ -1,5 +1,6 @@
-//! Ports that every node is to answer on from now on: something else may have one somewhere, so the nodes are asked,
-//! and whoever publishes it hears which and by what. What nobody answers is not known to be taken.
+//! Warns when a newly published ingress port is already in use on a node, and names the user of the port.
+//! Every connected node is queried, because ingress ports are published on all of them. Nodes that do not
+//! respond produce no warning.
 
 use std::net::IpAddr;
 
@@ -12,7 +13,7 @@ use shoal_proto::wire;
 use crate::api::Api;
 use crate::api::dispatcher::{BulkAnswer, Question, ask_once};
 
-/// A warning for each port and node, given the state before the services are written.
+/// Returns one warning per conflicting port and node. `state` must be from before the services are written.
 pub(super) async fn warnings(api: &Api, state: &State, services: &[ServiceSpec]) -> Vec<String> {
     let known = state.services();
     let known: Vec<_> = known
@@ -22,7 +23,8 @@ pub(super) async fn warnings(api: &Api, state: &State, services: &[ServiceSpec])
     let ports = services
         .iter()
         .flat_map(|service| &service.settings.ingress_ports);
-    // What a service has already is the agents'. Of one that the leader picks nobody knows yet.
+    // Skip ports that a service already publishes, since the agents hold those, and ports that the leader has
+    // yet to assign.
     let new = ports.filter(|port| port.published_port != 0 && !known.contains(&place(port)));
     let new: Vec<wire::IngressPort> = new.map(Into::into).collect();
     if new.is_empty() {
@@ -42,7 +44,7 @@ pub(super) async fn warnings(api: &Api, state: &State, services: &[ServiceSpec])
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-/// What only one service can have.
+/// Returns the key that must be unique across published ports.
 fn place(port: &IngressPort) -> (Protocol, u16, Option<IpAddr>) {
     (port.protocol, port.published_port, port.host_ip)
 }

@@ -1,4 +1,5 @@
-//! Tasks: listed and shown, with names beside ids and with the progress that only the leader has heard of.
+//! Task handlers: list and get. Rows include service and node names, and progress that only the leader holds
+//! in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,10 +30,10 @@ const FILTERS: &[&str] = &[
     "up-to-date",
 ];
 
-/// Tasks in one page of a streamed list.
+/// Number of tasks per page of a streamed list.
 const PAGE_TASKS: usize = 500;
 
-/// What the leader heard of tasks and does not store.
+/// Progress messages by task. The leader holds them in memory; they are not replicated.
 pub(crate) type Progress = BTreeMap<TaskId, String>;
 
 pub(super) async fn list(
@@ -68,7 +69,7 @@ fn page(api: &Api, state: &State, tasks: &[Arc<Task>]) -> wire::ListTasksRespons
     }
 }
 
-/// The tasks that match the request's filters, with the state that they are from.
+/// Returns the view that was read and the tasks in it that match the request's filters.
 async fn select(api: &Api, asked: wire::ListTasksRequest) -> Result<(View, Vec<Arc<Task>>), Status> {
     let filters = Filters::parse(&asked.filters, FILTERS)?;
     filters.only("up-to-date", &["true", "false"])?;
@@ -102,7 +103,7 @@ pub(super) async fn get(api: &Api, request: Request<wire::GetRequest>) -> Answer
     Ok(view.answer(detail))
 }
 
-/// `web.2`, or `web.HOST` of a global service: the newest task of that slot.
+/// Resolves a name such as `web.2`, or `web.HOST` for a global service, to the newest task of that slot.
 pub(crate) fn by_name(state: &State, wanted: &str) -> Option<Arc<Task>> {
     let (service, slot) = wanted.split_once('.')?;
     let service = state.service_named(service)?;
@@ -112,16 +113,16 @@ pub(crate) fn by_name(state: &State, wanted: &str) -> Option<Arc<Task>> {
     state.tasks_of_service(service.id).rev().find(is_meant).cloned()
 }
 
-/// What is meant where a service can be named as well as a task.
+/// The target of a command that accepts either a service or a task.
 #[derive(Debug)]
 pub(crate) enum Runs {
     /// All tasks of a service.
     Service(Arc<Service>),
-    /// One task.
+    /// A single task.
     Task(Arc<Task>),
 }
 
-/// A service or a task: by its name, its id or a part of that.
+/// Resolves a name, an id or a partial id to a service or, failing that, to a task.
 pub(crate) fn service_or_task(state: &State, wanted: &str) -> Result<Runs, Status> {
     let no_service = match refs::service_or_removed(state, wanted) {
         Ok(service) => return Ok(Runs::Service(service)),
@@ -138,7 +139,7 @@ pub(crate) fn service_or_task(state: &State, wanted: &str) -> Result<Runs, Statu
     }
 }
 
-/// The filters that name other things, by their ids.
+/// The `service` and `node` filters, resolved to ids. `None` means that the filter is absent.
 struct Wanted {
     services: Option<Vec<ServiceId>>,
     nodes: Option<Vec<NodeId>>,
@@ -163,7 +164,7 @@ impl Wanted {
         })
     }
 
-    /// The smallest set that holds all wanted ones.
+    /// Returns a superset of the matching tasks, using the service or node index where possible.
     fn candidates<'a>(&'a self, state: &'a State) -> Box<dyn Iterator<Item = Arc<Task>> + 'a> {
         match (&self.services, &self.nodes) {
             (Some(services), _) => Box::new(
@@ -200,12 +201,13 @@ impl Wanted {
     }
 }
 
-/// As in Swarm, `running` means all that should run, those that get ready among them.
+/// Matches the `desired-state` filter. As in Swarm, `running` also matches tasks with the desired state
+/// `ready`.
 fn desired_fits(wanted: &str, desired: DesiredState) -> bool {
     desired.to_string() == wanted || (wanted == "running" && desired == DesiredState::Ready)
 }
 
-/// As people know it: `web.1`, or `web.HOST` of a global service.
+/// Returns the task's display name: `web.1`, or `web.HOST` for a global service.
 pub(super) fn name(state: &State, task: &Task) -> String {
     let id = task.plan.service.text();
     let service = state
@@ -221,8 +223,8 @@ pub(super) fn name(state: &State, task: &Task) -> String {
     }
 }
 
-/// What these tasks are at between two stored states: what was heard of them, or which failures they wait out. Nothing on
-/// a manager that does not lead.
+/// Returns the unreplicated progress of tasks: the latest agent report, or a description of the crash loop
+/// that delays the task. Empty on a follower.
 pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Progress {
     let tasks: Vec<TaskId> = tasks.into_iter().collect();
     let mut progress = heard(api, tasks.iter().copied());
@@ -235,7 +237,7 @@ pub(crate) fn progress(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Pr
     progress
 }
 
-/// What was heard of these tasks from their agents.
+/// Returns the progress that the agents last reported for these tasks.
 pub(super) fn heard(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Progress {
     let heard = api.inner.leader.hear(|seen, _| {
         let of = |task: TaskId| {
@@ -252,7 +254,7 @@ pub(super) fn heard(api: &Api, tasks: impl IntoIterator<Item = TaskId>) -> Progr
     heard.unwrap_or_default()
 }
 
-/// A task with the names around it.
+/// Builds a task's row, with the names of its service, stack and node.
 pub(crate) fn row(state: &State, task: &Arc<Task>, heard: &Progress) -> wire::TaskRow {
     let service = state.service(task.plan.service);
     let revision = state.revision(task.plan.revision);

@@ -1,4 +1,4 @@
-//! Raises the cluster's level once every manager supports the newest one.
+//! Handles `FinishUpgrade`: raises the cluster level once every manager supports the current one.
 
 use shoal_core::state::State;
 use shoal_proto::{level, wire};
@@ -28,7 +28,8 @@ pub(super) async fn finish(api: &Api, request: Request<wire::FinishUpgradeReques
     Ok(Response::new(outcome.await?.done()))
 }
 
-/// A manager that does not respond blocks the upgrade too, because it may have been downgraded since it last did.
+/// Returns a message for each manager that blocks the upgrade. An unreachable manager blocks it too, because
+/// it may have been downgraded since it last responded.
 fn blockers(managers: &[wire::ManagerStatus]) -> Vec<String> {
     let blocker = |manager: &wire::ManagerStatus| {
         let name = &manager.hostname;
@@ -48,7 +49,7 @@ fn blockers(managers: &[wire::ManagerStatus]) -> Vec<String> {
     managers.iter().filter_map(blocker).collect()
 }
 
-/// The next step of an upgrade that is not finished, for `cluster status`.
+/// Returns the next step of an unfinished upgrade, for `cluster status`.
 pub(super) fn reminder(state: &State, managers: &[wire::ManagerStatus]) -> Option<String> {
     (state.level() < level::CURRENT).then(|| match blockers(managers).as_slice() {
         [] => format!(

@@ -1,4 +1,8 @@
-//! Volumes: every node is asked what it has, and a volume goes only when nothing uses it.
+//! Volume handlers: list and remove.
+//!
+//! Volume data lives on the nodes, and the cluster state only records which node holds a volume. Handlers
+//! therefore query every agent and merge the results with those records. A volume can be removed only while
+//! it is unused.
 
 use std::time::Duration;
 
@@ -17,9 +21,9 @@ use crate::api::filters::Filters;
 use crate::api::read::Freshness;
 use crate::api::write::{Intent, open};
 
-/// An agent answers within this time, or is called silent. It may count sizes for 3 s of it.
+/// Time limit for an agent to list its volumes. The agent may spend 3 s of it on computing sizes.
 const ANSWER_WAIT: Duration = Duration::from_secs(8);
-/// Removing may take the file system long.
+/// Time limit for an agent to delete a volume, which can be slow on a large file system.
 const REMOVE_WAIT: Duration = Duration::from_secs(300);
 const FILTERS: [&str; 6] = ["name", "node", "service", "stack", "label", "driver"];
 
@@ -57,7 +61,7 @@ pub(super) async fn ask_all(api: &Api, state: &State, sizes: bool) -> Heard {
     nodes.into_iter().zip(seen).collect()
 }
 
-/// A host that only has a manager holds no volumes of the cluster.
+/// Returns whether the node has an agent. A manager-only host holds no cluster volumes.
 pub(super) fn has_agent(node: &Node) -> bool {
     node.plan.keys.agent.is_some()
 }
@@ -73,7 +77,8 @@ async fn seen(api: &Api, node: NodeId, look: Question) -> Result<Vec<wire::Volum
     found.ok_or_else(|| "its agent ended the answer before it began".to_owned())
 }
 
-/// Asks a node and waits for the end of its answer.
+/// Sends a request to a node's agent and passes each response to the callback, until the agent ends the
+/// request or the timeout expires.
 pub(super) async fn asked(
     api: &Api,
     node: NodeId,
@@ -135,13 +140,14 @@ pub(super) async fn remove(api: &Api, request: Request<wire::RemoveVolumeRequest
     };
     used(&api.inner.machine.state())?;
     refuse_used(&row)?;
-    // First the cluster forgets it, unless a task has come: what then fails to go is seen, and can be removed again.
+    // Delete the record first, unless a task has started to use the volume. If deleting the data then fails,
+    // the volume is still listed and the removal can be retried.
     let outcome = api
         .write(&intent, |plan| {
             used(plan.state)?;
             let mut group = Group::new();
             let known = plan.state.volumes_named(&row.name);
-            // Two deployments at once may both have written it down.
+            // Two concurrent deploys may each have created a record.
             for volume in known.filter(|volume| volume.node == node) {
                 group
                     .guard(Guard::Unreferenced(ObjectKey::Volume(volume.id)))
@@ -166,15 +172,16 @@ pub(super) async fn remove_on_node(api: &Api, node: NodeId, name: &str) -> Resul
     asked(api, node, (question, REMOVE_WAIT), |_| {}).await
 }
 
-/// Which volumes a name can refer to.
+/// The volumes that a name may resolve to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Candidates {
     All,
-    /// The record of a removed node counts only if no member has a volume of that name.
+    /// Considers the record on a removed node only if no current member has a volume of that name.
     PreferMembers,
 }
 
-/// The volume that is meant, by its name and maybe its node. One whose node is silent is refused.
+/// Resolves a volume name and an optional node to one volume. Fails if the volume's node is a member that did
+/// not respond.
 pub(super) async fn meant(
     api: &Api,
     wanted: (&str, &str),
@@ -214,7 +221,8 @@ fn in_use(row: &wire::VolumeRow, who: &str) -> Status {
     ))
 }
 
-/// Whoever has it on its node, a task or not.
+/// Fails if a container on the node holds the volume: a task container that has not ended, or any container
+/// that is not a task.
 fn refuse_used(row: &wire::VolumeRow) -> Result<(), Status> {
     let users = row.seen.iter().flat_map(|seen| &seen.users);
     let mut holding = users.filter(|user| !user.ended || user.task_id.is_empty());

@@ -1,5 +1,6 @@
-//! A volume's files to an operator, and back: finds the node and joins the operator's call to its end. What is restored is
-//! then known to the cluster, so that tasks go where their data is.
+//! Handles `BackupVolume` and `RestoreVolume`: finds the volume's node and relays the data between the client
+//! and that node's agent. A restored volume is recorded in the cluster state, so that tasks are scheduled on
+//! the node that has their data.
 
 use futures::StreamExt as _;
 use shoal_core::state::{Group, State};
@@ -37,7 +38,8 @@ pub(super) async fn backup(
         operator,
     };
     let pipe = Pipe::open(api, node_of(&row)?, bulk_down::Message::SaveVolume(save)).await?;
-    // The operator says no more, and the call lasts for as long as there are bytes.
+    // The client sends no further messages. The input never ends, so the call lasts until the node has sent
+    // all data.
     let silence = futures::stream::pending();
     Ok(Response::new(
         pipe.join::<Backup>(wire::VolumePiece::default(), silence),
@@ -51,7 +53,7 @@ pub(super) fn operator<T>(request: &Request<T>) -> Result<String, Status> {
     }
 }
 
-/// The words of a backup.
+/// Pipe protocol for a volume backup.
 pub(super) struct Backup;
 
 impl Talk for Backup {
@@ -70,7 +72,7 @@ impl Talk for Backup {
     }
 }
 
-/// The words of a restore.
+/// Pipe protocol for a volume restore.
 pub(super) struct Restore;
 
 impl Talk for Restore {
@@ -121,7 +123,8 @@ pub(super) async fn restore(
     while let Some(heard) = end.next().await {
         heard?;
     }
-    // Known when all is there: a task that waits for its data follows it at once.
+    // Record the volume only after all data has arrived, because a task that waits for the volume is
+    // scheduled immediately.
     let outcome = api
         .write(&intent, |plan| {
             let mut group = Group::new();
@@ -129,7 +132,8 @@ pub(super) async fn restore(
             let volume = known.map_or_else(
                 || {
                     let id = plan.ids.volume(plan.now);
-                    // One that never was lends the data to whichever comes.
+                    // If no service mounts the volume, use an id that belongs to no service. Any service that
+                    // mounts it later can then use the data.
                     let user = user(plan.state, &name).unwrap_or_else(|| plan.ids.service(plan.now));
                     Volume::new(id, &name, node, user)
                 },
@@ -145,7 +149,7 @@ pub(super) async fn restore(
     Ok(Response::new(outcome.done()))
 }
 
-/// The service whose tasks mount the volume now.
+/// Returns a service that mounts the volume in its current revision.
 fn user(state: &State, name: &str) -> Option<ServiceId> {
     let mounts = |service: &&std::sync::Arc<shoal_proto::service::Service>| {
         let revision = state.revision(service.revision);
@@ -158,7 +162,8 @@ fn user(state: &State, name: &str) -> Option<ServiceId> {
     state.services().find(mounts).map(|service| service.id)
 }
 
-/// Where the volume is, or is to be.
+/// Returns the node to restore to: the node that has the volume, else the requested node, else the only node
+/// with an agent.
 async fn place(api: &Api, start: &wire::RestoreVolumeStart) -> Result<NodeId, Status> {
     let missing =
         match volume::meant(api, (&start.name, &start.node), volume::Candidates::PreferMembers).await {

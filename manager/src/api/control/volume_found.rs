@@ -1,5 +1,8 @@
-//! Volumes that nodes had before the cluster knew of them: a Swarm's that is left behind, or made by hand. Whoever mounts one
-//! is to find its data, so the nodes are asked before the first task is placed, and what they have becomes known.
+//! Discovers volumes that exist on nodes but have no record in the cluster state, such as those left over
+//! from Swarm or created manually.
+//!
+//! A service that mounts such a volume must get its data. The nodes are therefore queried before the first
+//! task is scheduled, and the discovered volumes are recorded together with the service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -20,17 +23,20 @@ use super::volume::ask_all;
 use super::volume_rows::Heard;
 use crate::api::Api;
 
-/// How long a write waits for a node that does not respond. Longer than it takes to declare a node down.
+/// Time that a write waits for an unresponsive node. Longer than it takes to declare a node down.
 const LATE_NODE_WAIT: Duration = Duration::from_secs(14);
 const LATE_NODE_POLL: Duration = Duration::from_millis(250);
 
-/// What was found, by name and node.
+/// Discovered volumes, as pairs of name and node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Found(BTreeSet<(String, NodeId)>);
 
-/// Looks for the volumes that tasks of these services would find on a node and that nobody knows of. `external` are those
-/// that must be somewhere. What is not known to be nowhere is refused: a task that begins with an empty volume cannot be
-/// undone.
+/// Searches the nodes for unrecorded node-local volumes that `services` mount. The volumes in `external` must
+/// exist on some node.
+///
+/// Fails if an unresponsive node that is not yet down could hold one of the volumes, because starting a task
+/// with an empty volume cannot be undone. Also fails if a volume exists with other driver options, or on more
+/// nodes than the service has slots.
 pub(super) async fn look(api: &Api, services: &[ServiceSpec], external: &[String]) -> Result<Found, Status> {
     let state = api.inner.machine.state();
     let unknown = |name: &str| !name.contains("{{") && !is_known(&state, name);
@@ -77,7 +83,8 @@ pub(super) async fn look(api: &Api, services: &[ServiceSpec], external: &[String
     Ok(found)
 }
 
-/// Queries all nodes, again while one has neither responded nor been declared down: it may have just joined or failed.
+/// Queries all nodes, and retries while any node has neither responded nor been declared down. Such a node
+/// may have just joined or failed.
 async fn ask_patiently(api: &Api) -> Seen {
     let deadline = Instant::now() + LATE_NODE_WAIT;
     loop {
@@ -109,7 +116,8 @@ fn volume_options(template: &TaskTemplate) -> impl Iterator<Item = VolumeOptions
         })
 }
 
-/// The volumes whose driver options differ from those in the running service, or that are new and have options.
+/// Returns the mounted volumes with driver options that differ from the running service's, and new volumes
+/// that have options.
 fn changed_options<'a>(state: &State, services: &'a [ServiceSpec]) -> Vec<VolumeOptions<'a>> {
     let mut changed = Vec::new();
     for spec in services {
@@ -127,12 +135,12 @@ fn changed_options<'a>(state: &State, services: &'a [ServiceSpec]) -> Vec<Volume
         };
         changed.extend(volume_options(&spec.template).filter(differs));
     }
-    // Placeholders have other values on each node.
+    // Templated options differ by node, so they cannot be compared.
     changed.retain(|(_, options)| !options.values().any(|value| value.contains("{{")));
     changed
 }
 
-/// What the nodes answered.
+/// The volumes that each node reported.
 struct Seen(Heard);
 
 impl Seen {
@@ -143,7 +151,8 @@ impl Seen {
         self.0.iter().filter(has).map(|(node, _)| *node)
     }
 
-    /// The Engine keeps the options of an existing volume, whatever a mount asks for.
+    /// Fails if the volume exists with other driver options. The Docker Engine keeps an existing volume's
+    /// options and ignores those of the mount.
     fn check_options(&self, state: &State, (name, options): VolumeOptions<'_>) -> Result<(), Status> {
         let differs = |volume: &wire::VolumeSeen| volume.name == name && volume.options != *options;
         let nodes = self
@@ -160,7 +169,8 @@ impl Seen {
         )))
     }
 
-    /// A volume that nobody has is missing only if all have been heard that may come back with it.
+    /// Checks a volume that no node reported. It counts as absent only if every node that is not down has
+    /// responded, and absence is an error only for an external volume.
     fn check(&self, state: &State, name: &str, must_be: bool) -> Result<(), Status> {
         if self.nodes(name).next().is_some() {
             return Ok(());
@@ -185,7 +195,8 @@ impl Seen {
     }
 }
 
-/// How many tasks may have a volume each; none where a task on each node has what its own node has.
+/// Returns the number of tasks that can each have a separate copy of a volume. `None` for global modes, where
+/// each task uses the volume on its own node.
 const fn slots(mode: &Mode) -> Option<u64> {
     match mode {
         Mode::Replicated { replicas } => Some(if *replicas == 0 { 1 } else { *replicas }),
@@ -219,14 +230,15 @@ fn several(service: &str, name: &str, nodes: &str) -> Status {
 }
 
 impl Found {
-    /// Makes them known, so that tasks go where the data is.
+    /// Adds records for the discovered volumes to `group`, so that tasks are scheduled on the nodes that have
+    /// their data.
     pub(super) fn adopt(&self, plan: &mut Plan<'_>, group: &mut Group) {
         for (name, node) in &self.0 {
             if is_known(plan.state, name) {
                 continue;
             }
             let id = plan.ids.volume(plan.now);
-            // Nobody's yet: it lends the data to whichever comes.
+            // This id belongs to no service, so any service that mounts the volume can use the data.
             let nobody = plan.ids.service(plan.now);
             group.put(Volume::new(id, name, *node, nobody));
         }

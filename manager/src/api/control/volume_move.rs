@@ -1,4 +1,5 @@
-//! Handles `MoveVolumes`: checks the volumes on their nodes, and records the move. `volume_mover` carries it out.
+//! Handles `MoveVolumes`: validates the volumes on their nodes and records the move. A background job on the
+//! leader then copies the data.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::api::read::Freshness;
 use crate::api::write::{Intent, open};
 use crate::api::{Api, fault, refs};
 
-/// The write would be refused below this level too, but only after the nodes have been checked.
+/// Minimum cluster level for volume moves. The write would be rejected below this level anyway, but only
+/// after the nodes have been queried.
 const LEVEL: u32 = 2;
 const VOLUMES_MAX: usize = 100;
 
@@ -75,7 +77,8 @@ pub(super) async fn handle(
     }))
 }
 
-/// A repeated command finds its volume on the destination, and only waits for the services.
+/// Returns false for a volume that is already on the destination, as after a repeated command. That command
+/// only waits for the services.
 fn needs_copy(volume: &Volume, to: NodeId) -> bool {
     volume.node != to
 }

@@ -1,7 +1,7 @@
-//! Carries out volume moves while this manager leads. [`shoal_core::relocation`] describes the steps.
+//! Background job that executes volume moves on the leader. [`shoal_core::relocation`] describes the steps.
 //!
-//! A move always ends. It fails when one of its nodes is lost or the copy fails several times, and the volume then stays on its
-//! source. A new leader starts the copy again.
+//! A move always terminates. It fails if one of its nodes is lost or the copy fails repeatedly, and the
+//! volume then stays on its source node. A new leader restarts the copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,10 +25,11 @@ use crate::api::write::Intent;
 const ATTEMPTS: u32 = 4;
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const SESSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The name under which the agents log the copy.
+/// The operator name that the agents log for the copy.
 const OPERATOR: &str = "volume move";
 
-/// Runs one job for each volume that is being moved. Any change of the volume replaces its job.
+/// Runs one job for each volume that is being moved. Any change to the volume or to the leadership term
+/// restarts the job.
 pub(in crate::api) async fn run(api: Api) {
     let (mut leads, mut applied) = (api.inner.leader.leads(), api.inner.machine.applied());
     let mut jobs: BTreeMap<(VolumeId, u64, u64), AbortOnDropHandle<()>> = BTreeMap::new();
@@ -60,7 +61,7 @@ pub(in crate::api) async fn run(api: Api) {
     }
 }
 
-/// Carries out the current step of a move, and records its result.
+/// Executes the current step of a move and records its result.
 async fn job(api: Api, volume: Arc<Volume>, relocation: Relocation) {
     let result = tokio::select! {
         result = with_retries(&api, &volume, &relocation) => result,
@@ -92,7 +93,7 @@ async fn job(api: Api, volume: Arc<Volume>, relocation: Relocation) {
 async fn with_retries(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(), String> {
     let mut attempt = 1;
     loop {
-        // After a change of leader the agents need a moment to open their sessions.
+        // After a leader change, the agents need a moment to reopen their sessions.
         while !needed_nodes(relocation).all(|node| api.inner.sessions.is_open(node)) {
             tokio::time::sleep(SESSION_POLL_INTERVAL).await;
         }
@@ -118,7 +119,7 @@ fn needed_nodes(relocation: &Relocation) -> impl Iterator<Item = shoal_proto::id
     std::iter::once(relocation.from).chain(destination)
 }
 
-/// Polls the state at every change until `check` returns a value.
+/// Calls `check` after every state change until it returns a value.
 async fn wait_for<T>(api: &Api, check: impl Fn(&State) -> Option<T>) -> T {
     let mut applied = api.inner.machine.applied();
     loop {
@@ -139,8 +140,8 @@ async fn node_lost(api: &Api, relocation: &Relocation) -> String {
     .await
 }
 
-/// Waits until no task uses the volume, and pipes it from one agent to the other. The destination verifies the checksum, and
-/// creates the volume only when all of it has arrived.
+/// Waits until no task uses the volume, then pipes it from the source agent to the destination agent. The
+/// destination verifies the checksum, and creates the volume only after all data has arrived.
 async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(), Status> {
     let ended: BTreeSet<TaskId> = wait_for(api, |state| {
         let users = relocation::users(state, volume);
@@ -155,7 +156,8 @@ async fn copy(api: &Api, volume: &Volume, relocation: &Relocation) -> Result<(),
         operator: operator.clone(),
         ..Default::default()
     };
-    // The destination had no such volume when the move began, so one that it has now is from an earlier attempt.
+    // The destination had no such volume when the move began, so an existing one is left over from an earlier
+    // attempt.
     let fill = wire::FillVolumeOnNode {
         name,
         replace: true,

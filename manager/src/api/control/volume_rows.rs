@@ -1,4 +1,5 @@
-//! What the nodes have beside what the cluster knows: one row for each volume of each node. Pure.
+//! Merges the volumes that nodes report with the cluster's volume records, into one row per volume and node.
+//! Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +15,10 @@ use super::task;
 use crate::api::filters::Filters;
 use crate::api::refs;
 
-/// What each node that was asked has, or why it does not say.
+/// The volumes that each queried node reported, or the error if it did not respond.
 pub(super) type Heard = BTreeMap<NodeId, Result<Vec<wire::VolumeSeen>, String>>;
 
-/// All volumes, by name and then by node's name.
+/// Returns all volumes, sorted by name and then by hostname.
 pub(super) fn rows(state: &State, heard: Heard) -> Vec<wire::VolumeRow> {
     let mut rows = BTreeMap::<(String, NodeId), wire::VolumeRow>::new();
     for volume in state.volumes() {
@@ -55,7 +56,7 @@ fn row(state: &State, name: &str, node: NodeId) -> wire::VolumeRow {
     }
 }
 
-/// Whether a row is asked for.
+/// Returns whether the row matches the filters.
 pub(super) fn fits(filters: &Filters, row: &wire::VolumeRow) -> bool {
     let seen = row.seen.as_ref();
     let labels = seen.map(|seen| seen.labels.clone()).unwrap_or_default();
@@ -70,7 +71,8 @@ pub(super) fn fits(filters: &Filters, row: &wire::VolumeRow) -> bool {
         && filters.holds_labels("label", &labels)
 }
 
-/// The one that is meant by a name, and by a node where several have one.
+/// Selects the single row with the given name. A non-empty `node` chooses among nodes that have a volume of
+/// that name.
 pub(super) fn only(
     rows: Vec<wire::VolumeRow>,
     silent: &[wire::SilentNode],
@@ -112,7 +114,7 @@ pub(super) fn only(
     }
 }
 
-/// The first task on the volume's node that mounts it and has not ended, as it is named.
+/// Returns the name of the first task on `node` that mounts the volume and has not ended.
 pub(super) fn user(state: &State, name: &str, node: NodeId) -> Option<String> {
     let mounts = |task: &&std::sync::Arc<Task>| {
         let template = state.template_of(task);

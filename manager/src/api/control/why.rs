@@ -1,4 +1,5 @@
-//! `shoal why`: finds what is meant and hands over what the core says of it, beside what only this manager has heard.
+//! Handles `GetExplanation` (`shoal why`): resolves the reference, gets the explanation from
+//! `shoal_core::why`, and adds facts that only this manager holds in memory.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use super::{Answer, node, task};
 use crate::api::read::{Freshness, View};
 use crate::api::{Api, refs};
 
-/// What is asked about.
+/// The object to explain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum About {
     Task(TaskId),
@@ -31,7 +32,7 @@ pub(super) async fn explain(
     let view = api.view(Freshness::of(asked.stale)).await?;
     let about = About::read(api, &view.state, &asked)?;
     let (state, now) = (Arc::clone(&view.state), api.inner.leader.now());
-    // All nodes and tasks are looked at: too long for a thread that others wait for.
+    // The explanation scans all nodes and tasks, which is too slow for an async worker thread.
     let said = tokio::task::spawn_blocking(move || {
         let look = Look::at(&state, now);
         match about {
@@ -80,7 +81,7 @@ impl About {
         }
     }
 
-    /// Whatever has this name; else whatever has this id or a part of it.
+    /// Returns all objects with this name or, if there are none, all objects with this full or partial id.
     fn any(api: &Api, state: &State, wanted: &str) -> Result<Vec<Self>, Status> {
         let mut named = Vec::new();
         named.extend(
@@ -106,7 +107,7 @@ impl About {
         for one in parts {
             match one {
                 Ok(one) => found.push(one),
-                // It may still be something else.
+                // The reference may still match another kind of object.
                 Err(status) if status.code() == Code::NotFound => {}
                 Err(status) => return Err(status),
             }
@@ -144,7 +145,7 @@ impl About {
     }
 }
 
-/// What is not stored: what agents said last, and who lags.
+/// Returns facts that are not replicated: the agents' latest progress reports, or a node's lag.
 fn heard(api: &Api, view: &View, about: About) -> Vec<String> {
     match about {
         About::Task(id) => {

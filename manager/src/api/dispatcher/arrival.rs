@@ -1,4 +1,5 @@
-//! The beginning of a session: who comes, what it says of itself, and what an operator should know about it.
+//! The session handshake: parses the agent's hello, records the node's arrival, and derives warnings for the
+//! operator.
 
 use std::net::IpAddr;
 
@@ -16,12 +17,12 @@ use tonic::{Status, Streaming};
 
 use crate::api::{Api, fault};
 
-/// A clock that differs by more is worth a word.
+/// Clock skew above this limit produces a warning.
 const SKEW_WARN_MS: u64 = 5_000;
-/// An agent says who it is within this time.
+/// Time limit for the agent's hello.
 const HELLO_WAIT: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// What an agent said first.
+/// The parsed first message of a session.
 #[derive(Debug)]
 pub(super) struct Hello {
     pub(super) description: NodeDescription,
@@ -70,7 +71,7 @@ fn read(caller: &Caller, hello: wire::Hello) -> Result<Hello, Status> {
     })
 }
 
-/// An address, with or without a port.
+/// Parses an IP address, with or without a port.
 fn ip_of(text: &str) -> Result<IpAddr, Invalid> {
     let with_port = text.parse::<std::net::SocketAddr>().map(|address| address.ip());
     with_port.or_else(|_| text.parse()).map_err(|_| {
@@ -81,7 +82,7 @@ fn ip_of(text: &str) -> Result<IpAddr, Invalid> {
     })
 }
 
-/// Reads what an agent says of its tasks.
+/// Parses an agent's task status reports.
 pub(super) fn reports(reports: wire::TaskReports) -> Result<Vec<(TaskId, TaskStatus)>, Invalid> {
     let read = |(at, report): (usize, wire::TaskReport)| {
         let within = |error: Invalid| error.within(&format!("reports[{at}]"));
@@ -98,7 +99,7 @@ pub(super) fn reports(reports: wire::TaskReports) -> Result<Vec<(TaskId, TaskSta
     reports.reports.into_iter().enumerate().map(read).collect()
 }
 
-/// Writes down that the node is here. Answers the epoch of its session.
+/// Commits the node's arrival and returns the epoch of its new session.
 pub(super) async fn announce(api: &Api, node: NodeId, hello: &Hello) -> Result<u64, Status> {
     let state = api.inner.machine.state();
     let stored = state
@@ -124,7 +125,7 @@ pub(super) async fn announce(api: &Api, node: NodeId, hello: &Hello) -> Result<u
     Ok(epoch)
 }
 
-/// What an operator should know about a host that comes: its name or machine is another node's, too, or its clock is off.
+/// Returns warnings about a connecting host: a duplicate hostname, a duplicate machine id, or clock skew.
 pub(super) fn warnings(state: &State, node: NodeId, hello: &Hello, now: Timestamp) -> Vec<String> {
     let hostname = &hello.description.hostname;
     let mut warnings = Vec::new();

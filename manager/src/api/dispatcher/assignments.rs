@@ -1,11 +1,11 @@
-//! Sets of assignments as messages.
+//! Converts assignment sets to their wire types.
 
 use shoal_core::dispatcher::assignment::{Assignment, AssignmentSet};
 use shoal_core::dispatcher::difference::Difference;
 use shoal_proto::view::ViewChange;
 use shoal_proto::{level, wire};
 
-/// The whole set: it replaces what the agent has.
+/// Builds a complete set, which replaces all of the agent's assignments.
 pub(super) fn complete(set: &AssignmentSet, agent_level: u32) -> wire::Assignments {
     wire::Assignments {
         cluster_id: set.cluster.map(|cluster| cluster.to_string()).unwrap_or_default(),
@@ -24,7 +24,7 @@ pub(super) fn complete(set: &AssignmentSet, agent_level: u32) -> wire::Assignmen
     }
 }
 
-/// What changed.
+/// Builds an incremental update.
 pub(super) fn increment(difference: &Difference, agent_level: u32) -> wire::Assignments {
     wire::Assignments {
         cluster_id: difference
@@ -50,8 +50,8 @@ pub(super) fn increment(difference: &Difference, agent_level: u32) -> wire::Assi
     }
 }
 
-/// Withholds a task that the agent would start without some of its options. The scheduler places none there, but an agent may
-/// be downgraded afterwards.
+/// Converts task assignments, and withholds any task that the agent would start without some of its options.
+/// The scheduler never places such a task, but the agent may have been downgraded since.
 fn tasks<'a>(
     assignments: impl Iterator<Item = &'a Assignment>,
     agent_level: u32,

@@ -1,5 +1,8 @@
-//! The second connection of an agent: what is large goes here, so that it never delays a heartbeat or a report. One
-//! connection per node, opened by the agent when it is asked to; questions and answers are told apart by number.
+//! Bulk connections, which carry the manager's requests to agents.
+//!
+//! Large responses use a second connection, so that they never delay heartbeats or task reports. Each node
+//! has at most one shared bulk connection, which its agent opens when it receives `OpenBulk` on the session.
+//! Requests are multiplexed over the connection and matched to their responses by number.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,66 +18,67 @@ use super::Down;
 use super::pipe::Awaited;
 use crate::api::Api;
 
-/// An agent opens the connection within this time.
+/// Time limit for an agent to open the connection.
 pub(super) const OPEN_WAIT: Duration = Duration::from_secs(5);
-/// An agent says what is said in one piece within this time, or is called silent.
+/// Time limit for a request with a single response.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
-/// A reader that takes nothing for so long loses its answers, so that others get theirs.
+/// A request is cancelled if its receiver stays full for this long, so that it does not block other requests
+/// on the connection.
 const READER_WAIT: Duration = Duration::from_secs(10);
-/// Answers that wait for one reader.
+/// Number of responses buffered per request.
 const ANSWERS_MAX: usize = 1_024;
-/// Questions that wait for one agent.
+/// Number of outgoing requests buffered per connection.
 const QUESTIONS_MAX: usize = 64;
-/// Questions that one node answers at once.
+/// Maximum number of requests in flight per node.
 const OPEN_QUESTIONS_MAX: usize = 256;
 
-/// What may be asked.
+/// A request from the manager to an agent.
 #[derive(Debug, Clone)]
 pub(crate) enum Question {
-    /// The digest behind an image's tag.
+    /// Resolves an image tag to a digest.
     Resolve(wire::ResolveImageOnNode),
-    /// To fetch an image.
+    /// Pulls an image.
     Pull(wire::ResolveImageOnNode),
-    /// How the node's network is.
+    /// Returns the node's network status.
     Network,
-    /// What the node's tasks use.
+    /// Returns the resource usage of the node's tasks.
     Usage,
-    /// The volumes of its Engine.
+    /// Lists the volumes of the node's Docker Engine.
     Volumes(wire::LookAtVolumes),
-    /// That one of them goes, with its data.
+    /// Deletes a volume and its data.
     RemoveVolume(wire::RemoveVolumeOnNode),
-    /// Which files and folders the host lacks.
+    /// Checks which of the given paths are missing on the host.
     Paths(wire::LookForPaths),
-    /// Which ports of the host something else has.
+    /// Checks which of the given ports are in use on the host.
     Ports(wire::LookForPorts),
-    /// Whether the node has an image.
+    /// Checks whether the node has an image.
     InspectImage(String),
-    /// To delete the images that it pulled, except these.
+    /// Deletes the images that the agent pulled, except the listed ones.
     PruneImages(wire::PruneImages),
 }
 
-/// One piece of an answer.
+/// One message of an agent's response.
 #[derive(Debug, Clone)]
 pub(crate) enum BulkAnswer {
-    /// What the registry said.
+    /// The digest and platforms that the registry returned.
     Image(wire::ImageResolved),
-    /// How the node's network is.
+    /// The node's network status.
     Network(wire::NetworkReport),
-    /// What the node's tasks use.
+    /// The resource usage of the node's tasks.
     Usage(wire::NodeUsage),
-    /// The volumes of its Engine.
+    /// The volumes of the node's Docker Engine.
     Volumes(wire::VolumeReport),
-    /// What the host lacks.
+    /// The paths that are missing on the host.
     Paths(wire::PathsSeen),
-    /// Who has which port.
+    /// The ports that are in use, and their users.
     Ports(wire::PortsSeen),
-    /// An image on the node.
+    /// The result of an image inspection.
     LocalImage(wire::LocalImage),
-    /// The last piece: what went wrong, or nothing.
+    /// The final message. Holds the error, or an empty string on success.
     End(String),
 }
 
-/// The bulk connections of this manager.
+/// This manager's bulk connections.
 #[derive(Debug, Default)]
 pub(crate) struct Bulk(Mutex<Lines>);
 
@@ -82,19 +86,19 @@ pub(crate) struct Bulk(Mutex<Lines>);
 pub(super) struct Lines {
     last_number: u64,
     lines: BTreeMap<NodeId, Line>,
-    /// Pipes that agents were asked for, by the number they are to name.
+    /// Pipes that agents have yet to open, by the id that the agent attaches with.
     pub(super) pipes: BTreeMap<u64, Awaited>,
 }
 
 impl Lines {
-    /// One that nobody has.
+    /// Returns an unused id for a connection, pipe or request.
     pub(super) fn number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
 }
 
-/// The connection of one node, asked for or open.
+/// A node's shared bulk connection, either requested or open.
 #[derive(Debug)]
 struct Line {
     bulk_id: u64,
@@ -103,7 +107,8 @@ struct Line {
     readers: BTreeMap<u64, mpsc::Sender<BulkAnswer>>,
 }
 
-/// Asks a node; the answers come one by one, the last is an `End`.
+/// Sends a request to a node's agent and returns a receiver for the responses. The last response is `End`,
+/// unless the connection closes first.
 pub(crate) async fn ask(
     api: &Api,
     node: NodeId,
@@ -143,7 +148,7 @@ pub(crate) async fn ask(
     Ok(answers)
 }
 
-/// Asks a node for something that is said in one piece; or why it is not had, for people.
+/// Sends a request that has a single response, and waits for it. The error is a message for the operator.
 pub(crate) async fn ask_once(api: &Api, node: NodeId, question: Question) -> Result<BulkAnswer, String> {
     if !api.inner.sessions.is_open(node) {
         return Err("its agent has no session with the managers".to_owned());
@@ -165,7 +170,8 @@ pub(crate) async fn ask_once(api: &Api, node: NodeId, question: Question) -> Res
     answered.unwrap_or_else(|_| Err(format!("its agent did not answer within {ANSWER_WAIT:?}")))
 }
 
-/// The node's connection; asks its agent to open one where there is none.
+/// Returns a watch that turns true once the node's connection is open. Requests a connection from the agent
+/// if there is none.
 fn wanted(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, Status> {
     let (bulk_id, receiver) = {
         let mut all = api.inner.bulk.lock();
@@ -197,7 +203,7 @@ fn wanted(api: &Api, node: NodeId) -> Result<watch::Receiver<bool>, Status> {
     Ok(receiver)
 }
 
-/// An agent opens the connection it was asked for.
+/// Handles the `Bulk` call with which an agent opens a requested shared connection or pipe.
 pub(super) async fn attach(
     api: &Api,
     node: NodeId,
@@ -246,7 +252,7 @@ async fn pump(
             Some(bulk_up::Message::Ports(seen)) => (seen.request, BulkAnswer::Ports(seen)),
             Some(bulk_up::Message::LocalImage(image)) => (image.request, BulkAnswer::LocalImage(image)),
             Some(bulk_up::Message::End(end)) => (end.request, BulkAnswer::End(end.error)),
-            // What is said in a pipe, or first.
+            // These messages are valid only in a pipe or as the first message, so close the connection.
             Some(
                 bulk_up::Message::Attach(_)
                 | bulk_up::Message::Open(_)
@@ -277,7 +283,7 @@ async fn pump(
 }
 
 impl Line {
-    /// Open, or asked for.
+    /// Returns whether the connection is open or has been requested.
     fn is_usable(&self) -> bool {
         self.down.as_ref().is_none_or(|down| !down.is_closed())
     }
@@ -301,7 +307,7 @@ impl Bulk {
     fn closed(&self, node: NodeId, bulk_id: u64) {
         let mut all = self.lock();
         if all.lines.get(&node).is_some_and(|line| line.bulk_id == bulk_id) {
-            // The readers' channels close with it, which tells them.
+            // This drops the response senders, which notifies the pending requests.
             all.lines.remove(&node);
         }
     }

@@ -1,4 +1,5 @@
-//! The bytes of one version of a secret or config, for a node with a task that uses it.
+//! Handles `FetchContent`: streams one version of a secret or config to a node. The node must have a task
+//! that uses that version.
 
 use futures::StreamExt as _;
 use shoal_core::dispatcher::content::may_fetch;
@@ -9,7 +10,7 @@ use tonic::Status;
 use super::Down;
 use crate::api::Api;
 
-/// Bytes of one message.
+/// Maximum payload of one message.
 const CHUNK_BYTES: usize = 256 * 1024;
 
 pub(super) fn fetch(api: &Api, node: NodeId, version: &str) -> Result<Down<wire::ContentChunk>, Status> {

@@ -1,4 +1,5 @@
-//! What an agent says in a session: replicated states go to the queue, the others to what the leader has seen.
+//! Handles the messages that an agent sends in a session. Replicated task states go to the report queue;
+//! transient states only update the leader's in-memory `Seen`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,20 +20,20 @@ use super::arrival::reports;
 use super::reports::Report;
 use crate::api::{Api, fault};
 
-/// The agent's end of one session.
+/// The receiving side of one session.
 pub(super) struct Inbox {
     pub(super) api: Api,
     pub(super) node: NodeId,
     pub(super) session: SessionId,
     pub(super) epoch: u64,
-    /// What the agent had obeyed when it came.
+    /// The highest assignment version that the agent had applied when it connected.
     pub(super) obeyed: Obeyed,
-    /// The newest description from the agent.
+    /// The latest node description from the agent.
     pub(super) description: NodeDescription,
 }
 
 impl Inbox {
-    /// Takes one message; answers verdicts where it asks for them.
+    /// Handles one message. Returns keep-or-remove verdicts if the message lists unknown tasks.
     pub(super) async fn take(&mut self, message: Option<Message>) -> Result<Option<wire::Verdicts>, Status> {
         match message {
             Some(Message::Reports(list)) => {
@@ -61,7 +62,8 @@ impl Inbox {
         }
     }
 
-    /// Takes everything an agent knows; answers what of it must go.
+    /// Handles the full task report of a hello. Returns verdicts for the tasks that the agent must remove, if
+    /// any.
     pub(super) async fn full_report(
         &self,
         all: Vec<(TaskId, TaskStatus)>,
@@ -80,7 +82,8 @@ impl Inbox {
     }
 
     async fn report(&self, task: TaskId, status: TaskStatus) -> Result<(), Status> {
-        // A node speaks of its own tasks. What it says of others gets a verdict, and is believed in nothing else.
+        // A node may report only on its own tasks. Other reports are ignored here, though the task may still
+        // get a verdict.
         let state = self.api.inner.machine.state();
         if state
             .task(task)
@@ -96,14 +99,16 @@ impl Inbox {
                 since: now,
                 moved_at: now,
             };
-            // A session that was replaced meanwhile has no say; its end is on its way.
+            // This fails for a session that has been replaced and is about to end, and the report is then
+            // dropped.
             seen.task(task, self.session, progress).map(|()| now)
         });
         let Some(Ok(now)) = heard else { return Ok(()) };
         if is_transient(status.state) || status.state < TaskState::Ready {
             return Ok(());
         }
-        // The managers keep the time and the epoch: an agent's own are of another clock, or of another session.
+        // The manager sets the time and the epoch. The agent's values come from another clock, and possibly
+        // another session.
         let status = TaskStatus {
             since: now,
             epoch: self.epoch,
@@ -141,7 +146,8 @@ impl Inbox {
     }
 
     fn judge(&self, state: &State, unknown: &BTreeMap<TaskId, String>) -> wire::Verdicts {
-        // An agent asks about each task once in a session.
+        // An agent reports each unknown task only once per session, so add to the strays that are already
+        // known.
         let mut strays = self.api.inner.sessions.strays(self.node);
         strays.extend(unknown.clone());
         let strays = strays
@@ -157,7 +163,7 @@ impl Inbox {
         verdicts(&judge(state, self.node, self.obeyed, &unknown))
     }
 
-    /// New verdicts on the strays of this node, once an operator has given them up.
+    /// Returns new verdicts for the node's stray tasks after an operator has purged them.
     pub(super) fn purged(&self, state: &State) -> Option<wire::Verdicts> {
         let strays = self.api.inner.sessions.strays(self.node);
         strays
@@ -187,7 +193,8 @@ impl Inbox {
         }
     }
 
-    /// Stores the agent's description if it has changed, or if a higher cluster level can hold more of it.
+    /// Stores the agent's description if it has changed, or if a raised cluster level can represent more of
+    /// it.
     pub(super) async fn store_description(&self) -> Result<(), Status> {
         let state = self.api.inner.machine.state();
         let description = Some(self.description.clone().for_level(state.level()));

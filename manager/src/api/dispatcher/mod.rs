@@ -1,6 +1,22 @@
-//! `shoal.v1.Dispatcher`: what agents and this manager say to each other, while it leads.
+//! The `shoal.v1.Dispatcher` gRPC service, which connects the agents to the leader.
 //!
-//! Every message of an agent speaks of itself only: its node is taken from its certificate.
+//! Agents open every connection. When the manager needs one, it requests it over the session.
+//!
+//! ```text
+//! agent                                    leader
+//!   Session       hello, task reports  ->  report queue -> Raft log
+//!                 <-  welcome, assignments, commands
+//!   Heartbeat     applied index        ->  liveness, acknowledgements
+//!   FetchContent  <-  content of a secret or config
+//!   Bulk          <-  requests; responses and data  ->
+//! ```
+//!
+//! Each node has at most one live session. The leader sends the complete assignment set at the start and
+//! incremental updates afterwards. A follower, or a leader that loses leadership, redirects the agent, which
+//! then opens a new session with a full task report. Slow or large exchanges use the `Bulk` call: either the
+//! node's shared connection, or a dedicated pipe for a stream such as exec, logs or volume data.
+//!
+//! The calling node is always taken from its certificate, so an agent can act only for its own node.
 
 mod arrival;
 mod assignments;
@@ -29,7 +45,7 @@ pub(crate) use pipe::{LOG_PIPES_MAX, PIPES_MAX, Pipe, Talk};
 pub(crate) use reports::ReportQueue;
 pub(crate) use sessions::Sessions;
 
-/// Serves agents.
+/// Implements the `shoal.v1.Dispatcher` gRPC service.
 #[derive(Clone)]
 pub struct DispatcherService(pub(crate) Api);
 
@@ -89,7 +105,8 @@ impl Dispatcher for DispatcherService {
 }
 
 impl Api {
-    /// A sign of life; answers how long until the next, milliseconds. None when the session is not the node's newest here.
+    /// Records a heartbeat and returns the heartbeat period in milliseconds. Returns `None` if the session is
+    /// not the node's current one on this manager.
     fn beat(&self, node: NodeId, session: SessionId, carried_out: u64) -> Option<u64> {
         let applied = self.inner.sessions.carried_out(node, session, carried_out)?;
         let state = self.inner.machine.state();
@@ -109,7 +126,8 @@ impl Api {
         let ready = state
             .node(node)
             .is_some_and(|node| node.status.state == NodeState::Ready);
-        // By another period it may be missed earlier.
+        // Wake the leader if the node is not ready or its period changed. A new period can bring the liveness
+        // deadline forward.
         if !is_told || !ready {
             self.inner.leader.nudge();
         }

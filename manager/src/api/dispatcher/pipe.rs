@@ -1,5 +1,7 @@
-//! Pipes: bytes both ways between an operator's call and one request to a node. Each is a connection of its own that the
-//! node's agent opens when asked, so that HTTP/2 holds back exactly whoever is too fast, and closing it ends the request.
+//! Pipes: bidirectional streams between a client's call and one request to a node.
+//!
+//! Each pipe is a dedicated connection that the agent opens on request. HTTP/2 flow control therefore slows
+//! down only the sender that is too fast, and closing the connection cancels the request.
 
 use std::time::Duration;
 
@@ -15,16 +17,16 @@ use super::Down;
 use super::bulk::{Bulk, OPEN_WAIT};
 use crate::api::{Api, one_of};
 
-/// Pipes open at once at one manager.
+/// Maximum number of open pipes per manager, excluding log pipes.
 pub(crate) const PIPES_MAX: usize = 200;
-/// Beside those: pipes through which nodes tell what tasks wrote, one for each node and reader.
+/// Maximum number of open log pipes per manager. Each log reader uses one pipe per node.
 pub(crate) const LOG_PIPES_MAX: usize = 1_000;
-/// A node begins to carry out a request within this time.
+/// Time limit for a node to start executing a request.
 const BEGIN_WAIT: Duration = Duration::from_secs(30);
-/// Pieces on their way to whoever reads them, each way; with as many more in the connections' own windows.
+/// Number of chunks buffered in each direction. The connections' flow control windows hold as many again.
 const PIECES_MAX: usize = 4;
 
-/// A request that a node carries out, and the way to it.
+/// An open connection to a node that is executing one request.
 #[derive(Debug)]
 pub(crate) struct Pipe {
     node: NodeId,
@@ -35,20 +37,20 @@ pub(crate) struct Pipe {
     _place: OwnedSemaphorePermit,
 }
 
-/// How an operator's streaming call speaks through a pipe.
+/// Translates between the messages of a client's streaming call and those of a pipe.
 pub(crate) trait Talk {
-    /// What the operator says.
+    /// A message from the client.
     type Said: Send + 'static;
-    /// What the operator hears.
+    /// A message to the client.
     type Heard: Send + 'static;
 
-    /// For the node.
+    /// Converts a client message for the node.
     fn to_node(said: Self::Said) -> Result<bulk_down::Message, Status>;
-    /// For the operator, where it is for them.
+    /// Converts a node message for the client. Returns `None` to drop it.
     fn to_operator(up: bulk_up::Message) -> Option<Self::Heard>;
 }
 
-/// A pipe whose agent has been asked to open it.
+/// A pipe that has been requested from an agent and is not open yet.
 #[derive(Debug)]
 pub(super) struct Awaited {
     node: NodeId,
@@ -61,7 +63,7 @@ struct Ends {
     up: Streaming<wire::BulkUp>,
 }
 
-/// Takes an awaited pipe off the list, whatever became of it.
+/// Removes a pending pipe from the table on drop, whether or not it was opened.
 struct Asked<'a> {
     bulk: &'a Bulk,
     number: u64,
@@ -74,7 +76,7 @@ impl Drop for Asked<'_> {
 }
 
 impl Bulk {
-    /// The pipe that this node was asked for under this number.
+    /// Takes the pending pipe with this id, if it was requested from `node`.
     pub(super) fn awaited(&self, node: NodeId, number: u64) -> Option<Awaited> {
         let mut all = self.lock();
         all.pipes.get(&number).filter(|pipe| pipe.node == node)?;
@@ -83,7 +85,8 @@ impl Bulk {
 }
 
 impl Awaited {
-    /// The agent has opened it.
+    /// Hands the agent's connection to the caller that waits for the pipe, and returns the stream to the
+    /// agent.
     pub(super) fn open(self, up: Streaming<wire::BulkUp>) -> Result<Down<wire::BulkDown>, Status> {
         let (down, waiting) = mpsc::channel(PIECES_MAX);
         let taken = self.opened.send(Ends { down, up });
@@ -93,10 +96,12 @@ impl Awaited {
 }
 
 impl Pipe {
-    /// Asks a node for something, and returns when it has begun with it.
+    /// Opens a pipe to a node, sends the request, and waits until the node has started to execute it.
     ///
     /// # Errors
-    /// `Aborted` when the node is not reached or is lost, `FailedPrecondition` with the agent's words when it cannot do it.
+    /// Returns `Aborted` if the agent does not open the connection or the connection is lost. Returns
+    /// `FailedPrecondition` if the node has no session, or with the agent's message if the agent cannot
+    /// execute the request.
     pub(crate) async fn open(api: &Api, node: NodeId, what: bulk_down::Message) -> Result<Self, Status> {
         let place = match what {
             bulk_down::Message::Logs(_) => one_of(&api.inner.log_pipes, "pipes for output", LOG_PIPES_MAX)?,
@@ -122,7 +127,7 @@ impl Pipe {
         }
     }
 
-    /// Says something to the node; waits while it does not listen.
+    /// Sends a message to the node. Waits while the buffer is full.
     pub(crate) async fn say(&mut self, what: bulk_down::Message) -> Result<(), Status> {
         let down = wire::BulkDown {
             request: self.request,
@@ -131,7 +136,7 @@ impl Pipe {
         self.down.send(Ok(down)).await.map_err(|_| lost(self.node))
     }
 
-    /// What the node says next; none when all is done.
+    /// Receives the node's next message. Returns `None` once the request has completed successfully.
     pub(crate) async fn hear(&mut self) -> Result<Option<bulk_up::Message>, Status> {
         match self.up.message().await.ok().flatten().map(|up| up.message) {
             Some(Some(bulk_up::Message::End(end))) if end.error.is_empty() => Ok(None),
@@ -145,8 +150,8 @@ impl Pipe {
         }
     }
 
-    /// Joins an operator's call to it: each hears what the other says until the node has said its last word, or one of them
-    /// is gone. `first` is heard before anything else.
+    /// Relays messages between a client's call and the node, until the node ends the request or either side
+    /// disconnects. The returned stream yields `first` before any other message.
     pub(crate) fn join<T: Talk + 'static>(
         self,
         first: T::Heard,
@@ -161,7 +166,7 @@ impl Pipe {
                 () = stop.cancelled() => Err(Status::unavailable("this manager stops: try another")),
             };
             if let Err(status) = ended {
-                // An operator who is gone needs it no more.
+                // The send fails only if the client has disconnected.
                 out.send(Err(status)).await.ok();
             }
         });
@@ -195,7 +200,7 @@ impl Pipe {
     }
 }
 
-/// Passes on what the operator says, and that nothing follows.
+/// Forwards the client's messages to the node, followed by `InputEnd`.
 async fn feed<T: Talk>(
     mut said: impl Stream<Item = Result<T::Said, Status>> + Send + Unpin,
     down: mpsc::Sender<Result<wire::BulkDown, Status>>,
@@ -212,14 +217,14 @@ async fn feed<T: Talk>(
             request,
             message: Some(message),
         };
-        // A node that is gone is missed where it is listened to.
+        // A lost node is reported by the receiving side.
         if down.send(Ok(piece)).await.is_err() || last {
             return Ok(());
         }
     }
 }
 
-/// Both ends of a connection that the node's agent opens for this alone.
+/// Requests a dedicated connection from the node's agent and waits for it to open.
 async fn ends(api: &Api, node: NodeId) -> Result<Ends, Status> {
     let (opened, ends) = oneshot::channel();
     let bulk = &api.inner.bulk;
@@ -242,7 +247,7 @@ async fn ends(api: &Api, node: NodeId) -> Result<Ends, Status> {
     }
 }
 
-/// Not `Unavailable`, which says that no manager leads.
+/// Returns the error for a lost connection. Avoids `Unavailable`, which means that the cluster has no leader.
 fn lost(node: NodeId) -> Status {
     Status::aborted(format!("node {node} is lost: its connection has ended"))
 }

@@ -1,5 +1,6 @@
-//! What agents report, on its way into the log: at once when idle, in batches while busy. Reports wait behind nothing but
-//! other reports, and operators' writes go beside them.
+//! Queue that writes task status reports to the Raft log: immediately when idle, and in batches under load.
+//!
+//! Reports wait only for other reports. Operator writes bypass this queue.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -16,16 +17,17 @@ use tonic::Status;
 use crate::leader::LeaderHandle;
 use crate::raft::{ProposeError, RaftHandle};
 
-/// Reports that wait; a session that has more to say waits itself.
+/// Capacity of the queue. Sessions block while it is full.
 const WAITING_MAX: usize = 10_000;
-/// Reports of one proposal.
+/// Maximum number of reports per proposal.
 const BATCH_MAX: usize = 500;
-/// After a proposal whose outcome is not known, or that was refused for a moment.
+/// Delay before retrying a proposal that failed temporarily or has an unknown outcome.
 const RETRY: Duration = Duration::from_millis(100);
-/// Tries before a batch is given up; the sessions' next full report makes up for it.
+/// Number of attempts before a batch is dropped. The full report of each node's next session makes up for the
+/// loss.
 const TRIES_MAX: usize = 20;
 
-/// One report to be written.
+/// A task status report that is waiting to be written.
 #[derive(Debug, Clone)]
 pub(crate) struct Report {
     pub(crate) node: NodeId,
@@ -33,7 +35,7 @@ pub(crate) struct Report {
     pub(crate) status: TaskStatus,
 }
 
-/// Where sessions put reports.
+/// The sending side of the queue, shared by all sessions.
 #[derive(Debug, Clone)]
 pub(crate) struct ReportQueue(mpsc::Sender<Report>);
 
@@ -49,7 +51,7 @@ impl ReportQueue {
         Self(queue)
     }
 
-    /// Takes a report; waits while too many do.
+    /// Enqueues a report. Waits while the queue is full.
     pub(crate) async fn put(&self, report: Report) -> Result<(), Status> {
         self.0
             .send(report)
@@ -69,7 +71,8 @@ async fn drain(mut waiting: mpsc::Receiver<Report>, raft: &RaftHandle, leader: &
     }
 }
 
-/// One report per task: a proposal changes an object at most once. Later ones of the same task stay, in order.
+/// Takes the first report of each task, because a proposal may change an object only once. Later reports of
+/// the same task stay queued, in order.
 fn next_batch(held: &mut Vec<Report>) -> BTreeMap<TaskId, Report> {
     let mut batch = BTreeMap::new();
     let mut later = Vec::new();
@@ -88,7 +91,7 @@ fn next_batch(held: &mut Vec<Report>) -> BTreeMap<TaskId, Report> {
 async fn write(batch: &BTreeMap<TaskId, Report>, raft: &RaftHandle, leader: &LeaderHandle) {
     for _ in 0..TRIES_MAX {
         if leader.leads().borrow().is_none() {
-            // The sessions end with the leadership, and the next leader gets full reports.
+            // Sessions end when leadership is lost, and the next leader receives full reports.
             return;
         }
         let entry = match leader.encode(&mut proposal(batch, leader)) {

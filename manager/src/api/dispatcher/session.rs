@@ -1,4 +1,5 @@
-//! One session of one agent: reports up, assignments down, for as long as this manager leads and the agent is there.
+//! One agent's session: receives task reports and sends assignments, until the agent disconnects or this
+//! manager loses leadership.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,19 +27,21 @@ use super::sessions::{Place, Told};
 use crate::api::Api;
 use crate::ca::rotation;
 
-/// Messages that wait for a slow agent.
+/// Number of outgoing messages buffered for a slow agent.
 const DOWN_MAX: usize = 16;
-/// How long a new leader may take to be known, when this one ends.
+/// Time that a redirect waits for a new leader to become known.
 const REDIRECT_WAIT: Duration = Duration::from_millis(1_500);
 
-/// Updates per second of all sessions together, until the interval reaches its maximum.
+/// Target rate of assignment updates across all sessions. It holds until the per-session interval reaches its
+/// maximum.
 const FOLLOWS_PER_S: f64 = 1_000.0;
 const FOLLOW_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
-/// Messages are boxed, because a channel allocates room for 32 of them at once.
+/// Sender for messages to the agent. They are boxed because a channel allocates space for 32 messages at a
+/// time.
 type Out = mpsc::Sender<Result<Box<Message>, Status>>;
 
-/// Begins a session, or says where the leader is.
+/// Starts a session, or redirects the agent if this manager is not the leader.
 pub(super) async fn open(
     api: &Api,
     caller: &Caller,
@@ -95,14 +98,16 @@ pub(super) async fn open(
         .boxed())
 }
 
-/// Until this manager leads in another term, or not at all.
+/// Waits until this manager is no longer the leader of `term`.
 async fn ended(leads: &mut watch::Receiver<Option<u64>>, term: Option<u64>) {
-    // An error means that the leadership's keeper is gone: that ends it, too.
+    // An error means that the leader task has stopped, which also ends the term.
     let _changed = leads.wait_for(|now| *now != term).await;
 }
 
-/// The least time between two updates of one session. Every log entry wakes every session, so the interval grows with their
-/// number. A busy cluster then sends each agent fewer and larger messages, and an idle one still sends at once.
+/// Returns the minimum interval between two updates of one session.
+///
+/// Every log entry wakes every session, so the interval grows with the number of sessions. A busy cluster
+/// then sends each agent fewer, larger messages, while an idle cluster still sends immediately.
 fn follow_interval(sessions: usize) -> Duration {
     Duration::from_secs_f64(sessions as f64 / FOLLOWS_PER_S).min(FOLLOW_INTERVAL_MAX)
 }
@@ -117,7 +122,7 @@ async fn changed_from(
     applied.changed().await
 }
 
-/// The place of a node among the sessions, given back when this goes.
+/// A session's registration in `Sessions`. Dropping it unregisters the session and notifies the leader.
 struct Held {
     api: Api,
     node: NodeId,
@@ -140,7 +145,8 @@ impl Drop for Held {
     }
 }
 
-/// Where the leader is; waits a moment for a new one, so that the agent need not search.
+/// Builds a redirect to the leader. Waits briefly for a new leader, so that the agent does not have to search
+/// for it.
 async fn redirect(api: &Api) -> Message {
     let mut leadership = api.inner.raft.leadership();
     let me = api.inner.raft.id();
@@ -162,19 +168,20 @@ fn wrapped(message: Message) -> wire::SessionDown {
     }
 }
 
-/// Why a session ends.
+/// The reason that a session ends.
 enum End {
-    /// The agent is gone.
+    /// The agent disconnected.
     Gone,
-    /// This manager does not lead any more, or stops: said with where the leader is.
+    /// This manager lost leadership or is shutting down. The agent receives a redirect.
     Moved,
-    /// Said to the agent as the last word.
+    /// The agent receives this final message.
     Last(Box<Message>),
-    /// Said to the agent as an error.
+    /// The agent receives this error.
     Refused(Status),
 }
 
-/// Whether a node came, changed or went, or the cluster changed, as far as anybody knows.
+/// Returns whether the entries change a node or the cluster object. `None` means that the entries are
+/// unknown, and counts as a change.
 fn touches_members(entries: Option<&[Arc<Batch>]>) -> bool {
     let counts = |event: &Event| matches!(event.object(), Object::Node(_) | Object::Cluster(_));
     entries.is_none_or(|entries| entries.iter().flat_map(|batch| batch.general()).any(counts))
@@ -187,10 +194,10 @@ struct Session {
     leads: watch::Receiver<Option<u64>>,
     term: Option<u64>,
     set: AssignmentSet,
-    /// Everything up to here was looked at.
+    /// The log index up to which changes have been processed.
     upto: u64,
     managers: Vec<String>,
-    /// The roots for which the agent was told to renew.
+    /// Digest of the root certificates for which the agent was last sent `Renew`.
     roots: Option<Digest>,
 }
 
@@ -220,7 +227,7 @@ impl Session {
         mut from: Streaming<wire::SessionUp>,
         mut orders: mpsc::Receiver<Box<Message>>,
     ) {
-        // The future is large. Boxing frees its memory once the session has begun.
+        // This future is large. Boxing it frees its memory once the session has started.
         let end = match Box::pin(self.begin(*hello, warnings)).await {
             Ok(()) => self.serve(&mut from, &mut orders).await,
             Err(end) => end,
@@ -234,7 +241,7 @@ impl Session {
             End::Gone | End::Moved => tracing::info!(%node, %session, "session ended"),
             End::Last(message) => {
                 tracing::info!(%node, %session, "session ends: {message:?}");
-                // An agent that is gone already needs no last word.
+                // The send fails only if the agent has already disconnected.
                 let _gone = self.out.send(Ok(message)).await;
             }
             End::Refused(status) => {
@@ -250,7 +257,7 @@ impl Session {
         let state = self.api().inner.machine.state();
         let heartbeat_period_ms = state.cluster_spec().heartbeat_period_ms;
         let told = |seen: &mut Seen, _| seen.told_period(node, session, heartbeat_period_ms);
-        // A session that is not the newest hears so with its first heartbeat.
+        // A superseded session finds out at its first heartbeat, so the error can be ignored.
         let _superseded = self.api().inner.leader.hear(told);
         let welcome = wire::Welcome {
             session_id: session.to_string(),
@@ -286,7 +293,7 @@ impl Session {
         let stop = self.api().inner.stop.clone();
         let mut leads = self.leads.clone();
         let term = self.term;
-        // What was applied since the first set was made is looked at now.
+        // Process the entries that were applied since the initial set was built.
         applied.mark_changed();
         let mut not_before = Instant::now();
         loop {
@@ -331,13 +338,14 @@ impl Session {
         }
     }
 
-    /// Looks at what was applied, and sends what it changes for this node.
+    /// Processes newly applied entries and sends the resulting changes to the agent.
     async fn follow(&mut self) -> Result<(), End> {
-        // In this order the events tell of all that is in the state, unless an entry is just being applied.
+        // Read the state before the events. The events then cover the whole state, unless an entry is being
+        // applied at this moment.
         let state = self.api().inner.machine.state();
         let since = self.api().inner.machine.all_since(self.upto);
         if since.as_ref().is_some_and(|(upto, _)| *upto < state.index()) {
-            // They follow at once, and then this is called again.
+            // The missing events are about to be published, which triggers another call.
             return Ok(());
         }
         let entries = since.as_ref().map(|(_, entries)| entries.as_slice());
@@ -360,12 +368,14 @@ impl Session {
             self.told(Told::Unchanged(self.upto));
             return Ok(());
         };
-        // Before it is sent: an agent may answer before this task runs again.
+        // Record the update before sending it, because the agent may acknowledge it before this task runs
+        // again.
         self.told(Told::Sent(self.set.index));
         self.send(Message::Assignments(message)).await
     }
 
-    /// Brings this node's assignments up to date. What the agent is to be sent for them, if they ask something else.
+    /// Updates the node's assignment set. Returns the message for the agent, or `None` if the assignments are
+    /// unchanged.
     fn next_set(&mut self, state: &State, entries: Option<&[Arc<Batch>]>) -> Option<wire::Assignments> {
         let before = self.set.incarnation;
         let news = entries.and_then(|entries| News::of(entries, &self.set.view));
@@ -376,13 +386,13 @@ impl Session {
         (!difference.is_empty()).then(|| increment(&difference, self.agent_level()))
     }
 
-    /// Keeps what the agent was told, and what it is up to date with by that.
+    /// Records an assignment update, and passes the node's resulting acknowledged index to the leader.
     fn told(&self, told: Told) {
         let (node, session) = (self.inbox.node, self.inbox.session);
         let acknowledged = self.api().inner.sessions.told(node, session, told);
         let moved = self.api().inner.leader.hear(|seen, _| {
             let before = seen.node(node).map(|known| known.applied_index);
-            // No sign of life: the time stays as it is.
+            // This is not a real heartbeat. The zero timestamp leaves the node's last-seen time unchanged.
             let fed = seen.heartbeat(node, session, acknowledged, shoal_proto::time::Timestamp::ZERO);
             fed.is_ok() && before.is_some_and(|before| before < acknowledged)
         });

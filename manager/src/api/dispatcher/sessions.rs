@@ -1,4 +1,5 @@
-//! The open sessions of this manager: at most one live one per node, and the way to each.
+//! The table of open agent sessions, with at most one per node. It holds each session's command channel and
+//! tracks which assignments the agent has applied.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,14 +12,14 @@ use shoal_proto::wire;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Words waiting for a session that is busy; more are refused to whoever asks.
+/// Number of commands buffered for a busy session. Further commands are rejected.
 pub(crate) const ORDERS_MAX: usize = 64;
 
-/// The open sessions.
+/// This manager's open sessions, by node.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions(Mutex<BTreeMap<NodeId, Live>>);
 
-/// Where and on which boot of which machine an agent runs.
+/// Identifies a running agent by its address, machine and boot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) address: Option<SocketAddr>,
@@ -26,7 +27,6 @@ pub(crate) struct Place {
     pub(crate) boot_id: String,
 }
 
-/// One open session.
 #[derive(Debug)]
 struct Live {
     session: SessionId,
@@ -34,22 +34,24 @@ struct Live {
     heard_at: Instant,
     orders: mpsc::Sender<Box<wire::session_down::Message>>,
     warnings: Vec<String>,
-    /// Tasks with a container there that were forgotten in a recovery.
+    /// Container names by task, for the tasks that were lost from the state in a recovery.
     strays: BTreeMap<TaskId, String>,
-    /// Index of the newest set that was sent.
+    /// Index of the latest assignment set sent.
     sent: u64,
-    /// Index up to which that set says all there is to say.
+    /// Index up to which that set is known to be unchanged.
     current: u64,
-    /// What the agent has carried out of what was sent.
+    /// Index of the latest set that the agent has applied.
     carried_out: u64,
-    /// Since when there has been something that it has not carried out.
+    /// Start of the agent's current period without progress. `None` if it has applied every set sent.
     behind_since: Option<Instant>,
 }
 
 impl Sessions {
-    /// Takes the node's place, unless another live session has it.
+    /// Registers a session and returns the receiver for its commands. Fails if the node has another live
+    /// session.
     ///
-    /// The same boot of the same machine at the same address is the same agent coming back: it is let in at once.
+    /// A session from the same machine, boot and IP address is a reconnect, and replaces the old session
+    /// immediately.
     pub(super) fn enter(
         &self,
         node: NodeId,
@@ -92,7 +94,7 @@ impl Sessions {
         Ok(taken)
     }
 
-    /// Gives the node's place back, if it is still this session's.
+    /// Removes the session, unless another one has replaced it.
     pub(super) fn leave(&self, node: NodeId, session: SessionId) {
         let mut all = self.lock();
         if all.get(&node).is_some_and(|live| live.session == session) {
@@ -100,13 +102,13 @@ impl Sessions {
         }
     }
 
-    /// Whether the node's place is still this session's.
+    /// Returns whether `session` is the node's current session.
     #[cfg(test)]
     pub(super) fn holds(&self, node: NodeId, session: SessionId) -> bool {
         self.lock().get(&node).is_some_and(|live| live.session == session)
     }
 
-    /// Keeps what an operator should know about a node.
+    /// Stores the session's warnings for `cluster status`.
     pub(super) fn warn(&self, node: NodeId, session: SessionId, warnings: Vec<String>) {
         if let Some(live) = self.lock().get_mut(&node).filter(|live| live.session == session) {
             live.warnings = warnings;
@@ -119,7 +121,7 @@ impl Sessions {
         }
     }
 
-    /// The containers on this node whose tasks were lost in a recovery or a restore, with their names.
+    /// Returns the container names, by task, for the node's tasks that were lost in a recovery or a restore.
     pub(crate) fn strays(&self, node: NodeId) -> BTreeMap<TaskId, String> {
         self.lock()
             .get(&node)
@@ -127,8 +129,7 @@ impl Sessions {
             .unwrap_or_default()
     }
 
-    /// A set of this index was sent, or stands unchanged until then. Answers the index up to which the agent has carried
-    /// out all there is.
+    /// Records that a set was sent or is unchanged. Returns the index up to which the agent is up to date.
     pub(super) fn told(&self, node: NodeId, session: SessionId, told: Told) -> u64 {
         let mut all = self.lock();
         let Some(live) = all.get_mut(&node).filter(|live| live.session == session) else {
@@ -144,8 +145,8 @@ impl Sessions {
         live.acknowledged()
     }
 
-    /// The agent has carried out the set of this index. Answers the index up to which it is up to date; none when the
-    /// session is not the node's newest here.
+    /// Records that the agent has applied the set at `index`. Returns the index up to which the agent is up
+    /// to date, or `None` if the session is not the node's current one.
     pub(super) fn carried_out(&self, node: NodeId, session: SessionId, index: u64) -> Option<u64> {
         let mut all = self.lock();
         let live = all.get_mut(&node).filter(|live| live.session == session)?;
@@ -160,7 +161,7 @@ impl Sessions {
         Some(live.acknowledged())
     }
 
-    /// Sends a word to a node's agent.
+    /// Queues a command for a node's agent. Fails if the node has no session or its queue is full.
     pub(crate) fn order(&self, node: NodeId, word: wire::session_down::Message) -> Result<(), Status> {
         let orders = self.lock().get(&node).map(|live| live.orders.clone());
         let orders =
@@ -175,7 +176,8 @@ impl Sessions {
         })
     }
 
-    /// Nodes that have carried out nothing of what they were told for longer than this, and how long.
+    /// Returns the nodes that have made no progress on their assignments for longer than `limit`, each with
+    /// that duration.
     pub(crate) fn lagging(&self, limit: Duration) -> Vec<(NodeId, Duration)> {
         let all = self.lock();
         let behind = all
@@ -184,7 +186,7 @@ impl Sessions {
         behind.filter(|(_, since)| *since > limit).collect()
     }
 
-    /// What the operator should know about the nodes, and how many sessions are open.
+    /// Returns the warnings of all sessions.
     pub(crate) fn warnings(&self) -> Vec<String> {
         self.lock()
             .values()
@@ -192,12 +194,12 @@ impl Sessions {
             .collect()
     }
 
-    /// The number of open sessions.
+    /// Returns the number of open sessions.
     pub(super) fn count(&self) -> usize {
         self.lock().len()
     }
 
-    /// Whether a node has a session here.
+    /// Returns whether the node has an open session with this manager.
     pub(crate) fn is_open(&self, node: NodeId) -> bool {
         self.lock()
             .get(&node)
@@ -209,17 +211,18 @@ impl Sessions {
     }
 }
 
-/// What was said to an agent about its set.
+/// The result of processing a session's assignments up to a log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Told {
-    /// The set of this index.
+    /// The set at this index was sent.
     Sent(u64),
-    /// Nothing: up to this index the last set says it all.
+    /// No message was sent, because the last set is still valid at this index.
     Unchanged(u64),
 }
 
 impl Live {
-    /// An agent that has carried out the newest set is up to date for as long as that set says it all.
+    /// Returns the index up to which the agent is up to date. Once it has applied the latest set, this
+    /// includes the later indexes at which that set was unchanged.
     fn acknowledged(&self) -> u64 {
         if self.carried_out == self.sent && self.sent > 0 {
             self.current
