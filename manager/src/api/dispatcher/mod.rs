@@ -2,14 +2,12 @@
 //!
 //! Agents open every connection. When the manager needs one, it requests it over the session.
 //!
-//! ```text
-//! agent                                    leader
-//!   Session       hello, task reports  ->  report queue -> Raft log
-//!                 <-  welcome, assignments, commands
-//!   Heartbeat     applied index        ->  liveness, acknowledgements
-//!   FetchContent  <-  content of a secret or config
-//!   Bulk          <-  requests; responses and data  ->
-//! ```
+//! | Call | Agent to leader | Leader to agent |
+//! | --- | --- | --- |
+//! | `Session` | hello, task reports | welcome, assignments, commands |
+//! | `Heartbeat` | applied index | heartbeat period |
+//! | `FetchContent` | version id | content of a secret or config |
+//! | `Bulk` | responses, stream output | requests, stream input |
 //!
 //! Each node has at most one live session. The leader sends the complete assignment set at the start and
 //! incremental updates afterwards. A follower, or a leader that loses leadership, redirects the agent, which
