@@ -1,7 +1,8 @@
-//! Measures the backup, the restore and a metrics scrape of a large cluster, with the packaged programs on loopback.
+//! Measures backup, restore and a metrics scrape of a large cluster, using the packaged binaries on loopback.
 //!
-//! A real manager creates an empty cluster. The core then adds nodes, services and running tasks to its backup. Swarm has no
-//! online backup to compare with, so memory is given as a ratio to the manager's own with the same state.
+//! A real manager creates an empty cluster and backs it up. `shoal_core` then adds nodes, services and
+//! running tasks to that backup. Swarm has no online backup to compare with, so peak memory is reported
+//! relative to an idle manager with the same state.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -61,7 +62,8 @@ pub(crate) fn measure() -> Result<()> {
     Ok(())
 }
 
-/// Scrapes a manager that has 2,000 services of 5 tasks on 100 nodes. Swarm has no metrics per service to compare with.
+/// Times metrics scrapes of a manager with 2,000 services of 5 tasks each on 100 nodes. Swarm has no
+/// per-service metrics to compare with.
 pub(crate) fn measure_scrape() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let host = with_empty_backup(directory.path())?;
@@ -91,7 +93,7 @@ pub(crate) fn measure_scrape() -> Result<()> {
     Ok(())
 }
 
-/// Starts a manager, and writes `empty.age`.
+/// Initialises a cluster and backs it up to `empty.age`.
 fn with_empty_backup(directory: &Path) -> Result<Loopback> {
     let host = Loopback::new(directory)?;
     fs::write(directory.join("passphrase"), "benchmark")?;
@@ -101,7 +103,8 @@ fn with_empty_backup(directory: &Path) -> Result<Loopback> {
     Ok(host)
 }
 
-/// Writes `large.age` from `empty.age`, and returns the number of tasks in it.
+/// Writes `large.age`, a copy of `empty.age` filled with nodes, services and tasks. Returns the number of
+/// tasks.
 fn enlarge(directory: &Path, nodes: usize, replicas: u64) -> Result<usize> {
     let passphrase = directory.join("passphrase");
     let keys = KeyFiles {

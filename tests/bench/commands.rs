@@ -1,5 +1,5 @@
-//! What an operator waits for at every command, without anything that starts: the program itself, a long list, a large
-//! file, a deployment that changes nothing.
+//! Measures the latency of CLI commands that start no container: printing help, validating a large Compose
+//! file, listing many services, and redeploying an unchanged stack.
 
 use anyhow::Result;
 use shoal_tests::bed::Host;
@@ -10,10 +10,10 @@ use crate::table::Measured;
 
 const STACK: &str = "bench";
 const FILE: &str = "/root/bench.yaml";
-/// Times that each command runs; what is told is one of them.
+/// Runs of each command. The reported time is their mean.
 const TIMES: usize = 20;
 
-/// Milliseconds of one command: help, and the check of a file of 500 services.
+/// Times `--help` and the validation of a Compose file with 500 services.
 pub(crate) fn alone(arena: &Arena<'_>) -> Result<Vec<Measured>> {
     const SERVICES: usize = 500;
     let host = arena.leader()?;
@@ -26,9 +26,10 @@ pub(crate) fn alone(arena: &Arena<'_>) -> Result<Vec<Measured>> {
     ])
 }
 
-/// Milliseconds of one list of 1,000 services, none of which has a task.
+/// Times the listing of 1,000 services that have no tasks.
 pub(crate) fn list(arena: &Arena<'_>) -> Result<Vec<Measured>> {
-    // One transaction changes at most 1,000 objects, and each service is two.
+    // A transaction changes at most 1,000 objects and each service takes two, so spread the services over
+    // several stacks.
     const STACKS: [&str; 4] = ["bench1", "bench2", "bench3", "bench4"];
     const SERVICES: usize = 250;
     let host = arena.leader()?;
@@ -44,7 +45,7 @@ pub(crate) fn list(arena: &Arena<'_>) -> Result<Vec<Measured>> {
     Ok(vec![measured(format!("list of {all} services (ms)"), list)])
 }
 
-/// Milliseconds of one deployment of 20 running services that changes nothing.
+/// Times the redeploy of an unchanged stack with 20 running services.
 pub(crate) fn again(arena: &Arena<'_>) -> Result<Vec<Measured>> {
     const SERVICES: usize = 20;
     const OF: Of = Of::Stack(STACK);
@@ -73,7 +74,7 @@ fn put(host: &Host, services: usize, replicas: usize) -> Result<()> {
 }
 
 fn one_ms(host: &Host, command: &str) -> Result<f64> {
-    // The first one reads the program from the disk.
+    // The first run is not timed, because it loads the binary from disk.
     let out = host.sh(&format!(
         "set -e; {command} >/dev/null; a=$(date +%s%N); for i in $(seq {TIMES}); do {command} >/dev/null; done; \
          echo $(( $(date +%s%N) - a ))"

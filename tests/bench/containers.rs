@@ -1,5 +1,7 @@
-//! What runs, as the Engines say: the same question for both peers, and times that the Engines stamped themselves, so that
-//! asking seldom costs no precision. All hosts share one clock.
+//! Observes containers through the Docker Engine API, in the same way for Shoal and Swarm.
+//!
+//! Start times come from the Engines' event timestamps, so the poll interval does not limit their precision.
+//! All hosts share one clock.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -8,12 +10,11 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use shoal_tests::bed::{Bed, Host, wait_for};
 
-/// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// How long anything that is measured may take.
+/// Timeout for each measured operation.
 pub(crate) const WITHIN: Duration = Duration::from_secs(300);
 
-/// Seconds since 1970 by the machine's clock, which the Engines stamp with, too.
+/// Returns the Unix time in seconds, from the same clock as the Engines' timestamps.
 #[expect(
     clippy::disallowed_methods,
     reason = "a benchmark compares its own clock with the Engines' stamps"
@@ -24,17 +25,15 @@ pub(crate) fn now_s() -> f64 {
         .map_or(0.0, |d| d.as_secs_f64())
 }
 
-/// Which containers.
+/// Selects the containers of a service or a stack by label.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Of {
-    /// A service's.
     Service(&'static str),
-    /// A stack's.
     Stack(&'static str),
 }
 
 impl Of {
-    /// The label that they carry.
+    /// Returns the label filter as `key=value`.
     pub(crate) fn label(self) -> String {
         match self {
             Self::Service(name) => format!("com.docker.swarm.service.name={name}"),
@@ -43,8 +42,10 @@ impl Of {
     }
 }
 
-/// The containers that a host has started since `since_s`, with the time of their `start` event. `StartedAt` would not do:
-/// Engine 28 sets it when a start begins, which hides the time that concurrent starts wait for each other.
+/// Returns the id and `start` event time of each container that a host has started since `since_s`.
+///
+/// `StartedAt` is unsuitable: Engine 28 sets it when a start begins, which hides the time that concurrent
+/// starts wait for each other.
 fn started(host: &Host, of: Of, since_s: f64) -> Result<Vec<(String, f64)>> {
     let filters = json!({"type": ["container"], "event": ["start"], "label": [of.label()]});
     let lines = host.sh(&format!(
@@ -60,9 +61,10 @@ fn started(host: &Host, of: Of, since_s: f64) -> Result<Vec<(String, f64)>> {
     lines.lines().map(parse).collect()
 }
 
-/// Waits until `wanted` containers have started after `since_s`. Returns the seconds from then to the last start.
+/// Waits until `wanted` containers have started after `since_s`. Returns the seconds from `since_s` to the
+/// last start.
 pub(crate) fn until_started(bed: &Bed, of: Of, (since_s, wanted): (f64, usize)) -> Result<f64> {
-    // An Engine keeps only its newest 256 events.
+    // An Engine keeps only its newest 256 events, so accumulate them across polls.
     let mut all = BTreeMap::new();
     let last = wait_for(&format!("{wanted} new containers of {of:?}"), WITHIN, || {
         std::thread::sleep(LOOK_EVERY);
@@ -78,7 +80,7 @@ pub(crate) fn until_started(bed: &Bed, of: Of, (since_s, wanted): (f64, usize)) 
     Ok(last - since_s)
 }
 
-/// Waits until exactly so many run on the hosts that have power.
+/// Waits until exactly `wanted` containers are running on the hosts that are powered on.
 pub(crate) fn until_count(bed: &Bed, of: Of, wanted: usize) -> Result<()> {
     let list = format!(
         "docker ps -q --filter label={} --filter status=running",

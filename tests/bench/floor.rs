@@ -1,9 +1,10 @@
-//! What the Engines alone need for the same containers, asked over their sockets without any scheduler: nothing that uses
-//! them can be faster.
+//! Baseline: the time that the Docker Engines need to start the same containers through their API, with no
+//! orchestrator. It is a lower bound for both Shoal and Swarm.
 //!
-//! The containers are on a dual-stack bridge network with the options that the agent uses: the least that gives a task its own
-//! address, IPv6 and isolation. On such a network the Engine runs `iptables` ten times per container, for its embedded DNS
-//! server. One `curl` makes many requests, so that starting processes adds little to the time.
+//! The containers are on a dual-stack bridge network with the options that the agent uses, which is the
+//! minimum that gives a task its own address, IPv6 and isolation. On such a network the Engine runs
+//! `iptables` ten times per container for its embedded DNS server. Each `curl` process sends many requests,
+//! to keep process startup out of the result.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,13 +17,14 @@ use shoal_tests::bed::{Bed, Host};
 use crate::containers::{Of, now_s, until_count, until_started};
 
 const OF: Of = Of::Service("floor");
-/// Containers that one host makes at the same time.
+/// Containers that each host starts concurrently.
 const AT_ONCE: usize = 4;
 const BRIDGE: &str = "com.docker.network.bridge.";
-/// The API of Engine 28, which adds firewall rules for every container unless the network is `nat-unprotected`.
+/// Minor API version of Engine 28, which adds firewall rules for every container unless the network is
+/// `nat-unprotected`.
 const API_UNPROTECTED: u32 = 48;
 
-/// Seconds to start so many containers, spread over the hosts.
+/// Returns the seconds needed to start `count` containers, spread over the hosts.
 pub(crate) fn create(bed: &Bed, count: usize) -> Result<f64> {
     create_network(bed)?;
     let since = now_s();
@@ -32,7 +34,7 @@ pub(crate) fn create(bed: &Bed, count: usize) -> Result<f64> {
     Ok(took)
 }
 
-/// Seconds to replace twenty containers in fives, each stopped before the next is started.
+/// Returns the seconds needed to replace 20 containers in batches of five, stop-first.
 pub(crate) fn update(bed: &Bed) -> Result<f64> {
     const ALL: usize = 20;
     const BATCH: usize = 5;
@@ -81,7 +83,7 @@ fn start_all(host: &Host, numbers: Range<usize>) -> shoal_tests::bed::Result<Str
     send(host, (0..AT_ONCE.min(numbers.len())).map(lane))
 }
 
-/// The requests that create and start a container, as arguments of `curl`.
+/// Returns the `curl` arguments of the two requests that create and start a container.
 fn start(number: usize) -> [String; 2] {
     let label = OF.label();
     let (key, value) = label.split_once('=').expect("a label has a value");
@@ -100,7 +102,8 @@ fn remove(number: usize) -> [String; 2] {
     ]
 }
 
-/// Runs the lanes in parallel, and the requests of each lane in order. A failed request shows as a missing container.
+/// Sends the request queues in parallel, each queue in order. A failed request shows up as a missing
+/// container.
 fn send(host: &Host, lanes: impl Iterator<Item = Vec<String>>) -> shoal_tests::bed::Result<String> {
     let options = "-sSf -o /dev/null --unix-socket /var/run/docker.sock";
     let curls = lanes.map(|requests| {
@@ -122,7 +125,8 @@ fn clean(bed: &Bed) -> Result<()> {
     until_count(bed, OF, 0)
 }
 
-/// Runs on every host with its share of the count, all hosts at once; who gets the larger shares moves on by `turn`.
+/// Calls `run` on all hosts concurrently, each with its share of `count`. `turn` rotates the hosts that get
+/// the remainder.
 fn on_all<T: Send>(
     bed: &Bed,
     (count, turn): (usize, usize),

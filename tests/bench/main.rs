@@ -1,5 +1,13 @@
-//! Measures Shoal beside Docker Swarm on beds of the same shape, in the same run, interleaved, and prints a table of
-//! medians and ratios. Nothing here asserts a time: machines are noisy, ratios are what is read.
+//! Benchmarks Shoal against Docker Swarm and prints a table of medians and ratios.
+//!
+//! Each orchestrator gets its own test bed with the same number of hosts, and their rounds are interleaved.
+//! Timings are noisy, so the benchmark asserts none; compare the ratios.
+//!
+//! - `shapes` defines the workloads.
+//! - `peer` is the common interface to the two orchestrators.
+//! - `containers` observes the results through the Docker Engines.
+//! - `floor` measures the Engines alone, as a lower bound.
+//! - `paths` and `backup` are separate benchmarks, run as subcommands.
 
 mod backup;
 mod commands;
@@ -19,32 +27,32 @@ use shoal_tests::bed::{Bed, Options, image, package};
 use crate::shapes::{Arena, Shape};
 use crate::table::{Measured, Results};
 
-/// What to measure.
+/// Compare Shoal with Docker Swarm
 #[derive(Debug, Parser)]
 #[command(about = "Shoal beside Docker Swarm on a bed of several hosts")]
 #[command(args_conflicts_with_subcommands = true)]
 struct Arguments {
     #[command(subcommand)]
     what: Option<What>,
-    /// Hosts of the bed; the first three are managers
+    /// Number of hosts; the first three are managers
     #[arg(long, default_value_t = 4)]
     hosts: usize,
-    /// Rounds; each round measures every peer once
+    /// Number of rounds; each round measures both orchestrators once
     #[arg(long, default_value_t = 5)]
     rounds: usize,
-    /// Only these shapes; a word that names none: all whose name contains it
+    /// Run only these workloads; a value that is not an exact name matches as a substring
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
 }
 
-/// What else can be measured.
+/// Benchmarks other than the default workload comparison.
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Throughput and requests from clients to tasks, along every path
+    /// Measure throughput and request rate on every network path from a client to a task
     Paths(paths::Arguments),
-    /// Time and memory to back up and restore a large cluster; needs no bed
+    /// Measure time and memory to back up and restore a large cluster; needs no test bed
     Backup,
-    /// Time to scrape the metrics of 2,000 services; needs no bed
+    /// Time a metrics scrape with 2,000 services; needs no test bed
     Scrape,
 }
 
@@ -60,8 +68,8 @@ fn main() -> Result<()> {
 }
 
 fn measure_shapes(arguments: &Arguments) -> Result<()> {
-    // One bed per peer: a manager that one of them kills must not be the other's. Only the one that is measured works;
-    // the other idles.
+    // Each orchestrator has its own bed, so that a fault injected into one does not affect the other. One is
+    // idle while the other is measured.
     let beds = [bed_of(arguments.hosts)?, bed_of(arguments.hosts)?];
     let (swarm, shoal) = (swarm::Swarm::form(&beds[0])?, shoal::Shoal::form(&beds[1])?);
     let arenas = [
@@ -83,7 +91,7 @@ fn measure_shapes(arguments: &Arguments) -> Result<()> {
         (arguments.only.is_empty() || named) && shape.hosts_min <= arguments.hosts
     };
     let ended = measure(all.iter().filter(wanted), arguments.rounds, &arenas, &mut results);
-    // Also after a peer's failure: an hour of rounds is not thrown away.
+    // Print partial results after a failure too, because a run can take an hour.
     print!("{}", results.render());
     ended
 }
@@ -102,7 +110,7 @@ fn measure<'a>(
     Ok(())
 }
 
-/// Measures every peer once, and the Engines alone on the bed that is measured last.
+/// Measures each orchestrator once, then the Engine baseline on Shoal's bed.
 fn round(shape: &Shape, arenas: &[Arena<'_>], results: &mut Results) -> Result<()> {
     for arena in arenas {
         let found = (shape.run)(arena)?;
@@ -118,7 +126,8 @@ fn round(shape: &Shape, arenas: &[Arena<'_>], results: &mut Results) -> Result<(
     Ok(())
 }
 
-/// A bed with the test images. All its hosts run one Engine version, so that the figures describe that version.
+/// Creates a bed with the test images. All hosts run the same Engine version, so that the results describe
+/// that version.
 fn bed_of(hosts: usize) -> Result<Bed> {
     let mut options = Options::default();
     options.engines.truncate(1);

@@ -1,33 +1,33 @@
-//! The two that are compared, behind the few verbs the shapes need. Every verb returns at once: what happens then is seen
-//! at the Engines, in the same way for both.
+//! The common interface to Shoal and Swarm that the workloads use.
+//!
+//! Its commands return without waiting for convergence. The workloads observe the effects through the Docker
+//! Engines, in the same way for both orchestrators.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use shoal_tests::bed::{Bed, Host, wait_for};
 
-/// How long a cluster may take to form, or to be whole again.
+/// Timeout for a cluster to form, or to recover from a fault.
 pub(crate) const FORM_WITHIN: Duration = Duration::from_secs(90);
-/// The network that services with one are on.
+/// Name of the overlay network for services that use one.
 pub(crate) const NETWORK: &str = "bench-net";
-/// Managers of a bed with as many hosts or more.
+/// Number of managers, if the bed has enough hosts.
 pub(crate) const MANAGERS: usize = 3;
 
-/// A service to make, of tasks that do nothing.
+/// Parameters of a service with idle tasks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NewService {
-    /// Its name.
     pub(crate) name: &'static str,
-    /// How many.
     pub(crate) replicas: usize,
-    /// Whether its tasks are on [`NETWORK`].
+    /// Whether the tasks attach to [`NETWORK`].
     pub(crate) reach: Reach,
-    /// How soon a task follows another.
+    /// Selects the restart delay.
     pub(crate) pace: Pace,
 }
 
 impl NewService {
-    /// Flags that both peers have.
+    /// Returns the `service create` flags that both orchestrators accept.
     pub(crate) fn flags(self) -> String {
         let network = match self.reach {
             Reach::Default => String::new(),
@@ -44,71 +44,70 @@ impl NewService {
     }
 }
 
-/// How soon a lost node is found and its tasks are replaced.
+/// How quickly a lost node is detected and its tasks are replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// As each peer is without a word.
+    /// Each orchestrator's defaults.
     Default,
-    /// A heartbeat a second and no delay, for both.
+    /// A one-second heartbeat and no restart delay.
     Tuned,
 }
 
-/// What the tasks of a service are connected to.
+/// The network of a service's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reach {
-    /// The Engine's own default.
+    /// The default, with no `--network` flag.
     Default,
-    /// One network of the cluster.
+    /// The overlay network `NETWORK`.
     Network,
 }
 
-/// One of the two.
+/// An orchestrator under test. Most methods only build a shell command, which the caller runs.
 pub(crate) trait Peer {
-    /// For the table.
+    /// Column name in the results table.
     fn name(&self) -> &'static str;
-    /// The command that sets how often nodes say that they live; none: as the peer does without a word.
+    /// Command that sets the heartbeat period. `None` restores the orchestrator's default.
     fn heartbeat(&self, period: Option<&str>) -> String;
-    /// The command that makes a service, without waiting.
+    /// Command that creates a service without waiting.
     fn create(&self, service: NewService) -> String;
-    /// The command that sets the replicas, without waiting.
+    /// Command that scales a service without waiting.
     fn scale(&self, service: &str, replicas: usize) -> String;
-    /// The command that replaces all tasks in fives, stop-first, without delay and without monitoring.
+    /// Command that replaces all tasks in batches of five, stop-first, with no delay and no monitor period.
     fn update(&self, service: &str) -> String;
-    /// The command that removes services, without waiting.
+    /// Command that removes services without waiting.
     fn remove(&self, services: &str) -> String;
-    /// The command that deploys a Compose file as a stack, without waiting.
+    /// Command that deploys a Compose file as a stack without waiting.
     fn deploy(&self, file: &str, stack: &str) -> String;
-    /// The command that removes a stack.
+    /// Command that removes a stack.
     fn remove_stack(&self, stack: &str) -> String;
-    /// The command that prints the program's help.
+    /// Command that prints the CLI's help.
     fn help(&self) -> &'static str;
-    /// The command that reads a Compose file and says what is wrong with it.
+    /// Command that validates a Compose file.
     fn check(&self, file: &str) -> String;
-    /// The command that lists all services.
+    /// Command that lists all services.
     fn list(&self) -> &'static str;
-    /// A command that is one write.
+    /// Command that commits a single write, by updating a service label.
     fn write(&self, service: &str) -> String;
-    /// Whether this host's manager says that it leads.
+    /// Returns whether the manager on `host` reports itself as the leader.
     fn leads(&self, host: &Host) -> Result<bool>;
-    /// How many nodes are ready, as this host's manager says.
+    /// Returns the number of ready nodes according to the manager on `host`.
     fn ready(&self, host: &Host) -> Result<usize>;
-    /// The unit whose process leads.
+    /// The systemd unit that runs the manager.
     fn manager_unit(&self) -> &'static str;
-    /// The units that are there for the cluster, apart from an Engine that would be there without it.
+    /// The orchestrator's own systemd units, excluding the Docker Engine.
     fn own_units(&self) -> &'static [&'static str];
 }
 
-/// Whether a host is one of the managers.
 pub(crate) fn manages(host: &Host) -> bool {
     host.number() <= MANAGERS
 }
 
-/// The hosts with managers that have power.
+/// Returns the manager hosts that are powered on.
 pub(crate) fn managers(bed: &Bed) -> impl Iterator<Item = &Host> {
     bed.hosts().iter().filter(|host| manages(host) && host.is_on())
 }
 
-/// The host whose manager leads.
+/// Waits for a leader and returns its host.
 pub(crate) fn leader<'a>(peer: &dyn Peer, bed: &'a Bed) -> Result<&'a Host> {
     let found = wait_for("a leader", FORM_WITHIN, || {
         let mut hosts = managers(bed);

@@ -1,4 +1,4 @@
-//! What is measured: each shape leaves the cluster as it found it.
+//! The benchmark workloads. Each one leaves the cluster in its initial state.
 
 use std::time::Duration;
 
@@ -12,27 +12,27 @@ use crate::peer::{NewService, Pace, Peer, Reach, leader, managers, manages, whol
 use crate::table::Measured;
 
 const BENCH: &str = "bench";
-/// Longer than both peers' default heartbeat.
+/// Longer than the default heartbeat period of both orchestrators.
 const HEARD_WITHIN: Duration = Duration::from_secs(6);
 const OF: Of = Of::Service(BENCH);
 
-/// One peer on its bed.
+/// An orchestrator and the bed that it runs on.
 pub(crate) struct Arena<'a> {
     pub(crate) peer: &'a dyn Peer,
     pub(crate) bed: &'a Bed,
 }
 
-/// One thing to measure.
+/// A named benchmark workload.
 pub(crate) struct Shape {
-    /// For `--only`.
+    /// The name that `--only` matches.
     pub(crate) name: &'static str,
-    /// Measures one peer once.
+    /// Runs the workload once against one orchestrator.
     pub(crate) run: fn(&Arena<'_>) -> Result<Vec<Measured>>,
-    /// What the Engines alone need, where that can be asked.
+    /// Measures the same work on the Engines alone, if there is an equivalent.
     pub(crate) floor: Option<fn(&Bed) -> Result<f64>>,
-    /// Rounds at most.
+    /// Upper limit on the number of rounds.
     pub(crate) rounds_max: usize,
-    /// Hosts that it needs.
+    /// The workload is skipped on a bed with fewer hosts.
     pub(crate) hosts_min: usize,
 }
 
@@ -46,7 +46,7 @@ const fn shape(name: &'static str, run: fn(&Arena<'_>) -> Result<Vec<Measured>>)
     }
 }
 
-/// All shapes, those that hurt last.
+/// Returns all workloads, with the disruptive ones last.
 pub(crate) fn all() -> Vec<Shape> {
     let with_floor = |shape: Shape, floor| Shape {
         floor: Some(floor),
@@ -100,7 +100,6 @@ pub(crate) fn all() -> Vec<Shape> {
     ]
 }
 
-/// One number under its name.
 pub(crate) fn measured(what: impl Into<String>, value: f64) -> Measured {
     Measured {
         what: what.into(),
@@ -109,7 +108,7 @@ pub(crate) fn measured(what: impl Into<String>, value: f64) -> Measured {
 }
 
 impl Arena<'_> {
-    /// The host that commands are given on.
+    /// Returns the leader's host, where commands are run.
     pub(crate) fn leader(&self) -> Result<&Host> {
         leader(self.peer, self.bed)
     }
@@ -136,7 +135,7 @@ impl Arena<'_> {
         until_count(self.bed, OF, 0)
     }
 
-    /// CPU seconds of units on all hosts since their boot.
+    /// Returns the CPU seconds that the systemd units have used since boot, summed over all hosts.
     fn cpu_s(&self, units: &[&str]) -> f64 {
         let hosts = self.bed.hosts().iter();
         let all = hosts.flat_map(|host| units.iter().filter_map(|unit| host.unit_cpu(unit).ok()));
@@ -191,7 +190,7 @@ fn update(arena: &Arena<'_>) -> Result<Vec<Measured>> {
     Ok(vec![measured("update (s)", took)])
 }
 
-/// Twenty services of one task each, with the stack's default network.
+/// Times the deploy of 20 single-task services on the stack's default network.
 fn stack(arena: &Arena<'_>) -> Result<Vec<Measured>> {
     const SERVICES: usize = 20;
     const STACK: Of = Of::Stack(BENCH);
@@ -211,7 +210,7 @@ fn stack(arena: &Arena<'_>) -> Result<Vec<Measured>> {
     Ok(vec![measured("stack of 20 services (s)", took)])
 }
 
-/// How a leader goes.
+/// The way in which the leader fails.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Kill,
@@ -219,7 +218,7 @@ enum Fault {
     Unplug,
 }
 
-/// Seconds from the loss of the leader to the end of the first write that another manager accepts.
+/// Measures the seconds from the leader's failure until the first write through another manager completes.
 fn lead(arena: &Arena<'_>, name: &str, fault: Fault) -> Result<Vec<Measured>> {
     let bed = arena.bed;
     arena.create(1, Reach::Default)?;
@@ -242,7 +241,7 @@ fn lead(arena: &Arena<'_>, name: &str, fault: Fault) -> Result<Vec<Measured>> {
         first = first.min(at);
     }
     match fault {
-        // Units that are ours have started theirs again.
+        // systemd restarts Shoal's manager automatically. Swarm's Engine has to be started here.
         Fault::Kill if arena.peer.own_units().is_empty() => gone.engine_start()?,
         Fault::Kill => {}
         Fault::PowerCut => gone.boot()?,
@@ -256,7 +255,7 @@ fn lead(arena: &Arena<'_>, name: &str, fault: Fault) -> Result<Vec<Measured>> {
     )])
 }
 
-/// Power cut of the last host, a worker: the time until everything runs elsewhere.
+/// Cuts the power of the last host, a worker, and measures the time until its tasks run on other nodes.
 fn node_loss(arena: &Arena<'_>, pace: Pace) -> Result<Vec<Measured>> {
     const REPLICAS: usize = 12;
     let (what, period) = match pace {
@@ -276,7 +275,7 @@ fn node_loss(arena: &Arena<'_>, pace: Pace) -> Result<Vec<Measured>> {
         pace,
     })?;
     until_count(bed, OF, REPLICAS)?;
-    // Every node has heard of the period by its second heartbeat.
+    // Wait until every node has received the new period, which happens by its second heartbeat.
     std::thread::sleep(HEARD_WITHIN);
     let since = now_s();
     lost.power_off()?;
@@ -289,7 +288,8 @@ fn node_loss(arena: &Arena<'_>, pace: Pace) -> Result<Vec<Measured>> {
     Ok(vec![measured(what, took)])
 }
 
-/// Resident memory on the leader's host, and of an agent; Swarm's is the Engine's as a whole.
+/// Measures the resident memory of the manager and the agent on the leader's host. For Swarm it measures the
+/// whole Engine.
 fn resident(arena: &Arena<'_>, when: &str) -> Result<Vec<Measured>> {
     let host = arena.leader()?;
     let mib = |unit: &str| Ok::<_, anyhow::Error>(host.unit_rss_kib(unit)? as f64 / 1024.0);

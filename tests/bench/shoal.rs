@@ -1,11 +1,10 @@
-//! This project, installed from its package as an operator does it.
+//! Shoal as an orchestrator under test, installed from its package.
 
 use anyhow::{Context as _, Result};
 use shoal_tests::bed::{Bed, Host, package};
 
 use crate::peer::{NETWORK, NewService, Peer, manages, whole};
 
-/// This project.
 pub(crate) struct Shoal;
 
 impl Shoal {

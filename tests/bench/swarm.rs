@@ -1,4 +1,4 @@
-//! Docker's own Swarm mode.
+//! Docker Swarm mode as an orchestrator under test.
 
 use anyhow::Result;
 use shoal_tests::bed::swarm::form;
@@ -6,7 +6,6 @@ use shoal_tests::bed::{Bed, Host};
 
 use crate::peer::{MANAGERS, NETWORK, NewService, Peer, whole};
 
-/// Docker's own Swarm mode.
 pub(crate) struct Swarm;
 
 impl Swarm {
@@ -89,7 +88,7 @@ impl Peer for Swarm {
         "docker"
     }
 
-    /// None: what the Engine does for Swarm cannot be told apart from the rest of it.
+    /// Empty, because Swarm runs inside the Engine and its resource usage cannot be measured separately.
     fn own_units(&self) -> &'static [&'static str] {
         &[]
     }

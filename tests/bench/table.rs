@@ -1,18 +1,18 @@
-//! Results as a table: the median of each, the range of ours, and the ratio to the peer.
+//! Formats the results as a table: the medians, the ratio of Shoal to Swarm, and the range of Shoal's
+//! samples.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// One number that was measured.
+/// One sample of a metric.
 #[derive(Debug, Clone)]
 pub(crate) struct Measured {
-    /// What, with its unit.
+    /// Name of the metric, including its unit.
     pub(crate) what: String,
-    /// How much.
     pub(crate) value: f64,
 }
 
-/// Everything that was measured.
+/// All samples, by metric and table column.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
     order: Vec<String>,
@@ -20,7 +20,7 @@ pub(crate) struct Results {
 }
 
 impl Results {
-    /// Keeps one number.
+    /// Records a sample in the column `by`, and prints it to stderr as progress.
     pub(crate) fn add(&mut self, by: &'static str, measured: Measured) {
         let Measured { what, value } = measured;
         eprintln!("{by:<6} {what}: {value:.3}");
@@ -30,7 +30,7 @@ impl Results {
         self.values.entry((what, by)).or_default().push(value);
     }
 
-    /// The table.
+    /// Formats the table, with the metrics in the order in which they were first recorded.
     pub(crate) fn render(&self) -> String {
         let mut out = format!(
             "{:<44} {:>8} {:>8} {:>8} {:>7}  {}\n",
@@ -61,7 +61,7 @@ impl Results {
     }
 }
 
-/// The middle one of the values; none of none.
+/// Returns the median (the upper one for an even count), or `None` for an empty slice.
 pub(crate) fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);

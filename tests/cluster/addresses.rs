@@ -1,5 +1,5 @@
-//! Addresses of networks on a real host: what is refused says by whom the addresses are taken, and what cannot be
-//! refused any more is warned of.
+//! Network address validation on a real host. A rejected request names the owner of the conflicting
+//! addresses, and a conflict that appears after the network was created produces a warning.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// A command that is refused, and words of the refusal.
+/// Asserts that the command fails and that its output contains all of `words`.
 fn refused(cluster: &Cluster, arguments: &str, words: &[&str]) -> Result<()> {
     let out = cluster.shoal(arguments)?;
     let text = out.text();
@@ -26,7 +26,7 @@ fn refused(cluster: &Cluster, arguments: &str, words: &[&str]) -> Result<()> {
 fn what_a_network_cannot_have_is_refused_with_who_has_it() -> Result<()> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
-    // The host's own way to the others of the bed.
+    // The host's route to the other hosts of the bed.
     let routed = host.sh("ip -4 route show proto kernel dev eth0 | cut -d' ' -f1 | head -n 1")?;
     let routed = routed.trim();
     let subnet = format!("network create --subnet {routed} mine");

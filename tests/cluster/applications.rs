@@ -1,5 +1,5 @@
-//! Real applications from Debian's packages, nginx in front of Flask and PostgreSQL, on a cluster installed by the guide.
-//! The stack is in `stacks/notes/`. PostgreSQL runs on h1.
+//! Runs a real application (nginx, Flask and PostgreSQL from Debian's packages) on a cluster installed by
+//! following the guide. The stack is in `stacks/notes/`. PostgreSQL runs on h1.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -71,7 +71,8 @@ fn the_row_survives_a_reboot(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// h1 to h3 are the managers, and only h1 of them runs tasks. h4 is a worker that survives, and h5 is the new host.
+/// h1 to h3 are managers, and of those only h1 runs tasks. h4 is a worker that survives, and h5 is the
+/// replacement host.
 #[test]
 fn the_row_survives_the_loss_of_all_managers() -> Result<()> {
     let apps = roots::build("apps")?.join("apps");
@@ -164,9 +165,11 @@ fn curl(cluster: &Cluster, arguments: &str) -> Result<String> {
         .ok()
 }
 
-/// Waits until all three replicas respond with `version`, and every node serves `rows` many times in a row.
+/// Waits until all three replicas respond with `version`, and every node returns `rows` for several
+/// consecutive requests.
 fn serves_everywhere(cluster: &Cluster, version: u32, rows: &str) -> Result<()> {
-    // Each request takes a random proxy and a random replica, so the repetition covers the paths between the nodes.
+    // Each request goes to a random proxy and a random replica, so repeating it covers the paths between the
+    // nodes.
     let repeat = |url: String, times: usize| {
         let arguments = format!("--header 'Connection: close' {}", vec![url; times].join(" "));
         curl(cluster, &arguments).map_err(|error| error.to_string())

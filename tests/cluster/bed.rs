@@ -1,4 +1,5 @@
-//! The bed keeps its promises: hosts are separate, they run the chosen Engine, and a power cut loses memory.
+//! Tests of the test bed itself: hosts are isolated, run the selected Engine version, and lose volatile state
+//! on a power cut.
 
 use std::time::Duration;
 

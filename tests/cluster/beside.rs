@@ -1,4 +1,5 @@
-//! A Docker Swarm that still runs on the same hosts: both networks work, and neither takes the other's away.
+//! Shoal and Docker Swarm on the same hosts. Both overlay networks work, also after an Engine restart, and
+//! Swarm's still works after Shoal leaves.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use shoal_tests::bed::swarm::form;
 use shoal_tests::bed::{Bed, Host, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
-/// Time enough for a Swarm whose Engines have all been restarted.
+/// Long enough for Swarm to recover from a restart of all Engines.
 const SOON: Duration = Duration::from_secs(150);
 
 #[test]
@@ -31,7 +32,7 @@ fn a_swarm_on_the_same_hosts_goes_on() -> Result<()> {
     swarm_answers(&cluster.bed)
 }
 
-/// A Swarm of both hosts with a service on its overlay.
+/// Forms a Swarm on both hosts and starts a global service on its overlay network.
 fn swarm(bed: &Bed) -> Result<()> {
     form(bed, 1)?;
     let first = bed.host(1);
@@ -43,7 +44,7 @@ fn swarm(bed: &Bed) -> Result<()> {
     Ok(())
 }
 
-/// From each host's container of a service to every task of it.
+/// Waits until the service's container on `host` reaches both tasks of the service.
 fn all_answer(host: &Host, service: &str) -> Result<()> {
     let ask = format!(
         "c=$(docker ps --quiet --filter label=com.docker.swarm.service.name={service}) && \

@@ -1,5 +1,5 @@
-//! The command line as an operator meets it: what is refused and in which words, what is seen while it waits, and
-//! credentials that go on working when nobody is logged in any more. Every message says what would be right.
+//! End-to-end tests of the CLI: error messages and exit codes, progress output, logs, `run` and `exec`,
+//! volume backups, and registry credentials. Each error message is expected to include a remedy.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use shoal_tests::cluster::{Cluster, PORT};
 
 const SOON: Duration = Duration::from_secs(90);
 
-/// Runs a shell command on host 1, which must end with `code` and say all of `says`.
+/// Runs a shell command on host 1 and returns its output. Fails unless it exits with `code` and prints all of
+/// `says`.
 fn told(cluster: &Cluster, command: &str, code: i32, says: &[&str]) -> Result<String> {
     let out = cluster.bed.host(1).exec(command)?;
     let text = out.text();
@@ -45,7 +46,7 @@ fn cluster_with_two_services() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Scripts rely on the numbers. Of 7 `a_day_of_an_operator` tells.
+/// Scripts depend on these exit codes. `a_day_of_an_operator` covers exit code 7.
 fn every_exit_code(cluster: &Cluster) -> Result<()> {
     let bad_image = |action: &str| {
         format!(
@@ -98,7 +99,7 @@ fn every_exit_code(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// An update that tasks of its own paused, and one that its operator did.
+/// Covers an update that is paused by task failures and one that is paused by the operator.
 fn words_to_an_update(cluster: &Cluster) -> Result<()> {
     let update = "shoal service update";
     let bad = "--update-failure-action pause --update-monitor 1s --no-resolve-image --image shoal/web:3 web";
@@ -146,7 +147,8 @@ fn names_that_are_wrong(cluster: &Cluster) -> Result<()> {
     ] {
         told(cluster, &format!("shoal {command}"), 1, &[&known(kind)])?;
     }
-    // Ids made in one second begin alike; the end of an id, as tables show it, is enough.
+    // Ids created in the same second share a prefix. The suffix that tables show is enough to identify an
+    // object.
     let ambiguous = [
         "is ambiguous: it may mean",
         "(web)",
@@ -225,7 +227,7 @@ fn tokens_and_managers(cluster: &Cluster) -> Result<()> {
         6,
         &["no manager answers on /nope", "are you root?"],
     )?;
-    // As a timer of systemd runs it.
+    // systemd timers run without `HOME`.
     told(cluster, "env -u HOME shoal node ls", 0, &["h1"])?;
     let elsewhere = ["`shoal context create NAME --manager"];
     told(cluster, "shoal --host 10.9.9.9:1 node ls", 1, &elsewhere)?;
@@ -282,7 +284,7 @@ fn specs_that_cannot_be(cluster: &Cluster) -> Result<()> {
     ] {
         told(cluster, &create(arguments), code, &[says])?;
     }
-    // It is refused before a registry is asked.
+    // Validation happens before the registry is contacted.
     let elsewhere = "shoal service create --name no --constraint node.colour==red 127.0.0.1:1/x:1";
     let out = cluster.bed.host(1).exec(elsewhere)?;
     assert_eq!(out.code, Some(1), "{}", out.text());
@@ -291,7 +293,8 @@ fn specs_that_cannot_be(cluster: &Cluster) -> Result<()> {
         "{}",
         out.text()
     );
-    // What no node can give is accepted, for a node may come; the wait says what is missing, and a signal ends it.
+    // An unsatisfiable reservation is accepted, because a larger node may join. The progress output names the
+    // missing resource, and SIGINT ends the wait.
     let impossible = interrupted_after(&create("--reserve-cpu 1000 shoal/idle:1"), "no suitable node");
     let says = [
         "CPUs missing on 1 node",
@@ -308,9 +311,10 @@ fn specs_that_cannot_be(cluster: &Cluster) -> Result<()> {
     cluster.ok("service rm no").map(drop)
 }
 
-/// The command, sent the signal of Ctrl-C once it has said `what`; ends with its code.
+/// Returns a script that runs `command`, sends it SIGINT once it has printed `what`, and exits with its exit
+/// code.
 fn interrupted_after(command: &str, what: &str) -> String {
-    // A shell's background command ignores the signal, unless it is started anew by something that does not.
+    // A shell starts background commands with SIGINT ignored, so `env` restores the default handler.
     format!(
         "rm -f /root/said; env --default-signal=INT {command} > /root/said 2>&1 & pid=$!; \
          for _ in $(seq 300); do grep -q '{what}' /root/said && break; sleep 0.1; done; \
@@ -382,7 +386,8 @@ fn images_that_are_not_there(cluster: &Cluster) -> Result<()> {
             "connection refused",
         ),
     ] {
-        // Said at the lookup of the digest and, if somebody only looks at the end, there.
+        // The reason is printed at the digest lookup, and repeated in the last line for users who read only
+        // that.
         let text = told(
             cluster,
             &create(&image),
@@ -456,7 +461,7 @@ fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere(cluster: &Clust
         file += &format!("  svc{number}:\n    image: shoal/idle:1\n    deploy: {{replicas: 2}}\n");
     }
     cluster.bed.host(1).put("/root/many.yaml", &file)?;
-    // A small window still shows all services, a line each.
+    // A small terminal still shows all services, one per line.
     let deploy = "stty cols 50 rows 10; shoal stack deploy --resolve-image never -c /root/many.yaml many";
     let on = |term: &str| format!("TERM={term} script -qec '{deploy}' /dev/null");
     let seen = told(cluster, &on("xterm"), 0, &["converged"])?;
@@ -466,9 +471,9 @@ fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere(cluster: &Clust
             "svc{number}: {seen}"
         );
     }
-    // A terminal that cannot move its cursor is told line by line.
+    // A terminal without cursor movement gets plain lines.
     told(cluster, &on("dumb"), 0, &["many_svc8: 2/2 running", "converged"])?;
-    // Elsewhere: news only, one line each, on standard error; ids on standard output.
+    // Without a terminal, each change is one line on stderr, and ids go to stdout.
     let out = cluster.shoal("service create --name lone --no-resolve-image shoal/idle:1")?;
     assert_eq!(out.stdout.lines().count(), 1, "{}", out.text());
     let watched = "lone: 1/1 running; watched for 5 s more\n";
@@ -477,7 +482,7 @@ fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere(cluster: &Clust
         "{}",
         out.stderr
     );
-    // A first deployment that dies while it is watched is none that has converged.
+    // A first deploy has not converged if its task exits during the monitor period.
     let dies = "service create --name dies --no-resolve-image --restart-max-attempts 1 --restart-delay 0s shoal/idle:1 \
                 sh -c 'sleep 2; exit 1'";
     let out = cluster.shoal(dies)?;
@@ -486,13 +491,13 @@ fn waiting_is_seen_live_on_a_terminal_and_line_by_line_elsewhere(cluster: &Clust
     assert!(!out.stderr.contains('\u{1b}'), "no terminal, no escapes");
     assert_eq!(cluster.shoal("service scale -q lone=2")?.stderr, "");
     assert_eq!(cluster.shoal("service scale -d lone=1")?.stderr, "");
-    // A removal has ended when the containers have.
+    // `stack rm` returns only after the containers have stopped.
     cluster.ok("stack rm many")?;
     assert!(cluster.running("many_svc1").is_empty());
     Ok(())
 }
 
-/// `shoal run`: output, exit code, and nothing left afterwards.
+/// `shoal run` passes on the task's output and exit code, and removes the service afterwards.
 fn one_command_runs_as_if_it_were_here(cluster: &Cluster) -> Result<()> {
     let before = cluster.ok("service ls -q")?;
     let run = "shoal run --no-resolve-image";
@@ -539,7 +544,7 @@ fn one_command_runs_as_if_it_were_here(cluster: &Cluster) -> Result<()> {
 }
 
 fn a_failure_shows_its_reason_and_last_words(cluster: &Cluster) -> Result<()> {
-    // With a health check it is not taken to run before it has passed.
+    // With a health check, the task does not count as running until the check has passed.
     let create = "shoal service create --name bad --restart-max-attempts 1 --restart-delay 100ms --no-resolve-image \
                   --health-cmd true --health-interval 5s shoal/idle:1 sh -c 'echo out of cheese; exit 3'";
     let text = told(
@@ -573,11 +578,11 @@ fn logs_are_followed_and_had_of_one_task(cluster: &Cluster) -> Result<()> {
     let chosen = "test $(shoal service logs --grep ^hel --since 1970-01-01 talk | grep -c 'talk.1@h1 | hello') -gt 0 && \
                   test -z \"$(shoal service logs --grep Hello talk; shoal service logs --until 1970-01-02 talk)\"";
     told(cluster, chosen, 0, &[])?;
-    // Following ends by itself where an end is told.
+    // `--until` ends `--follow`.
     told(cluster, "shoal service logs -f --until 0 talk", 0, &["hello"])?;
     let refused = "shoal service logs --since yesterday talk";
     told(cluster, refused, 2, &["is no time: write how long ago"])?;
-    // Output that is gone with its container is named, and hides nothing of the rest.
+    // The logs of a removed container are reported as missing, and the other tasks' logs are still printed.
     cluster
         .bed
         .host(1)
@@ -590,11 +595,11 @@ fn logs_are_followed_and_had_of_one_task(cluster: &Cluster) -> Result<()> {
         &["talk.1@h1 | hello", "has no container on this node any more"],
     )?;
     cluster.ok("service rm talk")?;
-    // What no log keeps is said to be missing.
+    // A log driver that cannot be read is reported.
     cluster.ok("service create --name mute --log-driver none --no-resolve-image shoal/idle:1")?;
     let unread = ["the output of task", "does not support reading"];
     told(cluster, "shoal service logs mute", 0, &unread)?;
-    // The cluster's choice counts for a service that makes none.
+    // The cluster's log driver applies to a service that sets none.
     cluster.ok("cluster update --log-driver local")?;
     cluster.ok("service create --name usual --no-resolve-image shoal/idle:1")?;
     let its = "$(docker ps -q -f label=com.docker.swarm.service.name=usual)";
@@ -648,7 +653,7 @@ fn credentials_kept_in_the_cluster_serve_a_later_reschedule(cluster: &Cluster) -
     told(cluster, "shoal registry ls", 0, &[&address, USER])?;
     let create = format!("service create --name web --constraint node.hostname==h1 {one}");
     cluster.ok(&create)?;
-    // The tag became a digest once; every task of the revision has it.
+    // The tag is resolved to a digest once, and all tasks of the revision use that digest.
     told(cluster, "shoal service inspect web", 0, &["web:1@sha256:"])?;
     cluster.ok("service update --constraint-rm node.hostname==h1 --constraint-add node.hostname==h2 web")?;
     let moved = cluster.wait_running("web", 1, SOON)?;
@@ -671,12 +676,14 @@ fn credentials_kept_in_the_cluster_serve_a_later_reschedule(cluster: &Cluster) -
     credentials_of_the_workstation(cluster, &address)
 }
 
-/// `shoal exec`, with pipes, with a terminal, and what is left when its operator goes.
+/// Tests `shoal exec` with pipes and with a terminal, and checks that the remote process ends when the client
+/// exits.
 fn commands_run_beside_a_task_of_another_node(cluster: &Cluster) -> Result<()> {
     cluster.ok("service create --name far --constraint node.hostname==h2 --no-resolve-image shoal/idle:1")?;
     let there = &cluster.wait_running("far", 1, SOON)?[0];
     assert_eq!(there.host, 2);
-    // The code comes from the node's Engine, and Engine 20.10 has no separate one for a missing program.
+    // The exit code comes from the node's Engine, and Engine 20.10 has no separate code for a missing
+    // program.
     let not_found = if cluster.bed.host(2).engine_api()? > 41 {
         127
     } else {
@@ -717,13 +724,13 @@ fn commands_run_beside_a_task_of_another_node(cluster: &Cluster) -> Result<()> {
                  (until grep -q begun /root/typed; do sleep 0.1; done; echo 'stty size; exit 7') 2> /dev/null | \
                  TERM=xterm script -qfec 'stty cols 77 rows 33; shoal exec -it far sh -c \"echo begun; exec sh\"' /root/typed";
     told(cluster, typed, 7, &["33 77"])?;
-    // The window gets another size while the command runs, which ends when it has that.
+    // Resize the terminal while the command runs. The command exits once it sees the new size.
     let resized = "rm -f /root/typed; \
                    (until grep -q begun /root/typed; do sleep 0.1; done; stty -F $(cat /root/tty) cols 120 rows 50; \
                    echo 'until stty size | grep -x 50.120; do sleep 0.1; done; exit 8') 2> /dev/null | \
                    TERM=xterm script -qfec 'tty > /root/tty; shoal exec -it far sh -c \"echo begun; exec sh\"' /root/typed";
     told(cluster, resized, 8, &["50 120"])?;
-    // One that hears that its operator is gone, and one that does not.
+    // One command exits on SIGHUP and the other traps it.
     for trap in ["", "trap : HUP; "] {
         let command = format!("shoal exec far sh -c \"{trap}echo begun; while :; do sleep 4321; done\"");
         told(cluster, &interrupted_after(&command, "begun"), 130, &["begun"])?;
@@ -738,7 +745,7 @@ fn commands_run_beside_a_task_of_another_node(cluster: &Cluster) -> Result<()> {
     cluster.ok("service rm far").map(drop)
 }
 
-/// `stack deploy --resolve-image always|changed|never`, after the image behind the tag has changed.
+/// Tests `stack deploy --resolve-image always|changed|never` after the tag has moved to another image.
 fn a_digest_is_looked_up_when_asked(cluster: &Cluster, registry: &Registry) -> Result<()> {
     let host = cluster.bed.host(1);
     host.sh("docker tag shoal/web:1 shoal/moving:1")?;
@@ -754,7 +761,7 @@ fn a_digest_is_looked_up_when_asked(cluster: &Cluster, registry: &Registry) -> R
     };
     let runs = || {
         cluster.ok("service inspect moving_it").map(|text| {
-            // The last one: that of the revision before stands above it.
+            // Take the last match, because the previous revision's image is printed first.
             let mut images = text.lines().filter(|line| line.contains("@sha256:"));
             images.next_back().map(str::to_owned)
         })
@@ -786,7 +793,7 @@ fn a_digest_is_looked_up_when_asked(cluster: &Cluster, registry: &Registry) -> R
     cluster.ok("stack rm moving").map(drop)
 }
 
-/// `--with-registry-auth`: Docker's configuration and a credential helper of this workstation.
+/// `--with-registry-auth` reads credentials from the client's credential helper or Docker configuration.
 fn credentials_of_the_workstation(cluster: &Cluster, address: &str) -> Result<()> {
     let host = cluster.bed.host(1);
     let create =
@@ -822,18 +829,18 @@ fn credentials_of_the_workstation(cluster: &Cluster, address: &str) -> Result<()
     Ok(())
 }
 
-/// A volume on host 2, looked after from host 1.
+/// A stack with a volume. The test places it on host 2 and manages it from host 1.
 const KEEP: &str =
     "services:\n  db:\n    image: shoal/idle:1\n    volumes: ['data:/data']\nvolumes: {data: {}}\n";
 
-/// Runs this in the task that has the volume.
+/// Runs a script in the task that mounts the volume.
 fn in_db(cluster: &Cluster, script: &str) -> Result<String> {
     let find = "docker ps -q -f label=com.docker.swarm.service.name=keep_db";
     let on_two = cluster.bed.host(2);
     on_two.sh(&format!("docker exec $({find}) sh -c '{script}'"))
 }
 
-/// What is refused of a volume that a task has, and leaves nothing behind.
+/// Backup and removal of a volume in use are rejected, and a failed backup leaves no file behind.
 fn a_volume_in_use_is_kept(cluster: &Cluster, backup: &str) -> Result<()> {
     for (command, code, says) in [
         ("shoal volume ls", 0, &["keep_data", "h2", "keep_db"][..]),
@@ -865,7 +872,7 @@ fn a_volume_is_saved_lost_and_brought_back_equal(cluster: &Cluster) -> Result<()
     let host = cluster.bed.host(1);
     host.put("/root/keep.yaml", KEEP)?;
     let deploy = "stack deploy --resolve-image never -c /root/keep.yaml keep";
-    // The first task makes the volume where it is placed.
+    // Pause h1 so that the first task, and with it the volume, is created on h2.
     cluster.ok("node update --availability pause h1")?;
     cluster.ok(deploy)?;
     cluster.ok("node update --availability active h1")?;
@@ -952,8 +959,9 @@ services:
     deploy: {update_config: {monitor: 1s}}
 ";
 
-/// A database, what prepares it once, and what needs both begin one after the other. The next version has a database that
-/// never is healthy: what needs it is not touched, and the whole stack goes back, with what was good of it.
+/// The database, its migration and the web service start in dependency order. In the next revision the
+/// database never becomes healthy: its dependents are not updated, and the whole stack rolls back, including
+/// the services that updated successfully.
 fn services_wait_for_each_other(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let deploy = "shoal stack deploy --resolve-image never -c /root/shop.yaml shop";
@@ -993,7 +1001,7 @@ fn services_wait_for_each_other(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm shop").map(drop)
 }
 
-/// What an operator asks for every day, of a stack with a secret and a config that is a template.
+/// Runs the everyday commands on a stack with a secret and a templated config.
 fn a_day_of_an_operator(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     let file = "services:\n  web:\n    image: shoal/idle:1\n    environment: {USER: anna}\n    secrets: [key]\n    \

@@ -1,4 +1,5 @@
-//! The JSON keys and the metrics of every release remain, with their types. See `tests/compat/README.md`.
+//! Checks that the JSON keys and metrics of every release still exist with the same types. See
+//! `tests/compat/README.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +10,7 @@ use serde_json::Value;
 use shoal_tests::bed::{Bed, Engine, Result, image};
 use shoal_tests::cluster::Cluster;
 
-/// The type of every JSON path or metric. It is empty for a JSON null.
+/// Maps each JSON path or metric name to its type. The type is empty for a JSON null.
 type Types = BTreeMap<String, String>;
 
 const ID_LENGTH: usize = 25;
@@ -69,7 +70,7 @@ fn the_json_keys_and_metrics_of_releases_remain() -> Result<()> {
     let bed = Bed::of(&[Engine::V20])?;
     image::load(bed.hosts())?;
     let cluster = Cluster::form(bed, 1)?;
-    // The log options are keys of a map, so set those that 0.1.0 had by default.
+    // Log options appear as JSON keys, so set the ones that were defaults in 0.1.0.
     cluster.ok("cluster update --log-driver json-file --log-opt max-size=10m --log-opt max-file=3")?;
     let host = cluster.bed.host(1);
     for file in ["run", "compose.yaml"] {

@@ -1,4 +1,5 @@
-//! A workstation: it holds an operator's certificate and no daemon, and finds the cluster whichever manager is gone.
+//! CLI contexts on a workstation that has an operator certificate and runs no daemon. The CLI must reach the
+//! cluster after any one manager fails.
 
 use std::time::Duration;
 
@@ -6,16 +7,16 @@ use shoal_tests::bed::{Bed, Host, Output, Result, image, package, wait_for};
 use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
-/// No manager answers, or none leads.
+/// Exit code when no manager responds or there is no leader.
 const NO_MANAGER: Option<i32> = Some(6);
-/// Longest wait for an answer with one manager's host gone: far below the time-out of one connection.
+/// Deadline for a command while one manager's host is down. It is far below the connect timeout.
 const ANSWER_WITHIN_S: u32 = 4;
 
-/// A cluster on the first hosts, and one host more that is the workstation.
+/// Forms a cluster on `hosts` hosts, and adds one more host as the workstation.
 fn cluster_and_workstation(hosts: usize, managers: usize) -> Result<Cluster> {
     let bed = Bed::new(hosts + 1)?;
     image::load(bed.hosts())?;
-    // The programs are on the workstation, too; its daemons wait for nothing.
+    // The package is installed on the workstation too, so its idle daemons are stopped.
     let cluster = Cluster::form_with(bed, managers, hosts)?;
     workstation(&cluster).sh("systemctl stop shoal-agent shoal-manager")?;
     Ok(cluster)
@@ -45,7 +46,7 @@ fn a_context_outlives_the_manager_it_was_made_with() -> Result<()> {
     let cluster = cluster_and_workstation(3, 1)?;
     let (first, here) = (cluster.bed.host(1), workstation(&cluster));
     let token = operator_token(&cluster)?;
-    // Without a port, and from standard input.
+    // Omit the port, and pass the token on stdin.
     here.sh(&format!(
         "echo {token} | shoal context create prod --manager {} --token -",
         first.address()
@@ -53,7 +54,7 @@ fn a_context_outlives_the_manager_it_was_made_with() -> Result<()> {
     assert_eq!(here.sh("shoal context show")?, "prod");
     assert_eq!(managers_known(here)?, 1);
     cluster.ok("node promote h2 h3")?;
-    // Each use brings the newest list.
+    // Each command refreshes the context's list of managers.
     wait_for("the workstation to know three managers", SOON, || {
         here.sh("shoal node ls").map_err(|e| e.to_string())?;
         let known = managers_known(here).map_err(|e| e.to_string())?;
@@ -134,7 +135,7 @@ fn what_stands_in_the_way_of_a_context_is_named() -> Result<()> {
     here.sh("! shoal context show && test -z \"$(shoal context ls -q)\"")?;
     create(&manager, &new)?.ok()?;
     refused(&create(&manager, &new)?, Some(1), "context prod exists already");
-    // A second one, and the choice between them.
+    // Create a second context and switch between the two.
     here.sh(&format!(
         "shoal context create test --manager {manager} --token {new}"
     ))?;
@@ -147,7 +148,7 @@ fn what_stands_in_the_way_of_a_context_is_named() -> Result<()> {
         "there is no context nope",
     );
     here.sh("shoal context rm test && ! shoal context show")?;
-    // One that a token for one use made, and no second.
+    // A one-use token creates only one context.
     let once = cluster.ok("cluster join-token operator --one-use --valid 10m --quiet")?;
     let create_test = format!("shoal context create test --manager {manager} --token {once}");
     here.sh(&format!(
@@ -155,9 +156,9 @@ fn what_stands_in_the_way_of_a_context_is_named() -> Result<()> {
     ))?;
     let words = "make another with `shoal cluster join-token operator --one-use`";
     refused(&here.exec(&create_test)?, Some(1), words);
-    // A certificate outlives the rotation of the token that it was made with.
+    // A certificate stays valid after the token that obtained it is rotated.
     here.sh("shoal context use prod && shoal node ls")?;
-    // Nobody else may read its key.
+    // Only the owner may read the private key.
     let modes = "find /root/.config/shoal/contexts -type f -name '*key*' -printf '%m\\n' | sort -u";
     assert_eq!(here.sh(modes)?, "600");
     Ok(())

@@ -1,4 +1,4 @@
-//! Deploys that must do exactly what their files say, or refuse.
+//! Edge cases of `stack deploy`. A deploy must either apply its Compose file exactly or be rejected.
 
 use std::process::Command;
 use std::time::Duration;
@@ -32,7 +32,8 @@ fn cluster() -> Result<Cluster> {
     Cluster::new(2, 1)
 }
 
-/// Writes a stack's file into a directory of its name. No service is watched after its start.
+/// Writes `/root/STACK/compose.yaml` on host 1. In `file`, `QUICK` expands to a zero monitor period and
+/// `ON_H2` to a constraint for h2.
 pub(crate) fn write(cluster: &Cluster, stack: &str, file: &str) -> Result<()> {
     let file = file
         .replace("QUICK", "update_config: {monitor: 0s}")
@@ -43,7 +44,7 @@ pub(crate) fn write(cluster: &Cluster, stack: &str, file: &str) -> Result<()> {
         .put(&format!("/root/{stack}/compose.yaml"), file)
 }
 
-/// Runs a shell line in a stack's directory. `deploy` there deploys the stack.
+/// Runs a shell command in a stack's directory, with a shell function `deploy` that deploys the stack.
 pub(crate) fn run(cluster: &Cluster, stack: &str, line: &str) -> Result<Output> {
     let script = format!(
         "cd /root/{stack}; deploy() {{ shoal stack deploy --resolve-image never \"$@\" {stack}; }}; {line}"
@@ -242,7 +243,7 @@ fn an_archive_without_data_replaces_nothing(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A tar archive with a valid checksum and no `data/` directory.
+/// Returns a tar archive with a valid checksum and no `data/` directory.
 fn archive_of_another_directory(cluster: &Cluster) -> Result<Vec<u8>> {
     let hex = cluster
         .bed
@@ -363,7 +364,7 @@ services:
     Ok(())
 }
 
-/// Checks every file of `tests/compose/cases` that both programs accept.
+/// Checks every file in `tests/compose/cases` that both Shoal and docker-compose accept.
 fn compose_reads_what_stack_config_prints(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     host.apt_install("docker-compose")?;

@@ -1,6 +1,8 @@
-//! Between three hosts the network is broken where no agent can mend it, and `shoal network doctor` names the pair and the
-//! cause; what comes back by itself does: after reboots, another address of a host, and an upgrade, by virtual IP and
-//! by published port, sealed and not.
+//! Tests `shoal network doctor` on three hosts.
+//!
+//! For faults that an agent cannot repair, the doctor must name the pair of nodes and the cause. After a
+//! reboot, an upgrade or a change of a host's address, traffic must recover without intervention: by virtual
+//! IP and by published port, on encrypted and unencrypted networks.
 
 use std::time::Duration;
 
@@ -8,9 +10,10 @@ use shoal_tests::bed::{Output, Result, image, package, wait_for};
 use shoal_tests::cluster::{Cluster, wait_for_responses};
 
 const SOON: Duration = Duration::from_secs(90);
-/// A task is chosen by chance for each question: one of three is left out of all of them in one of 60,000 cases.
+/// Each request picks one of three tasks at random. The chance that 30 requests miss a task is about 1 in
+/// 60,000.
 const ASKED: &str = "--count 30 --fresh yes --wait 500";
-/// What host 3 is called later.
+/// The address that host 3 changes to.
 const OTHER_ADDRESS: &str = "10.99.0.93";
 
 shoal_tests::scenarios!(
@@ -36,7 +39,7 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Waits until the doctor's words fit.
+/// Waits until the doctor's output satisfies `fits`.
 fn wait_doctor(cluster: &Cluster, what: &str, fits: impl Fn(&str) -> bool) -> Result<()> {
     wait_for(what, SOON, || {
         let out = cluster.shoal("network doctor").map_err(|e| e.to_string())?;
@@ -51,13 +54,13 @@ fn wait_doctor(cluster: &Cluster, what: &str, fits: impl Fn(&str) -> bool) -> Re
     })
 }
 
-/// What is wrong, but for single packets that a busy machine loses.
+/// Returns the reported problems, except for sporadic packet loss, which a busy machine can cause.
 fn broken(text: &str) -> impl Iterator<Item = &str> {
     let wrong = text.lines().filter(|line| line.starts_with("WRONG: "));
     wrong.filter(|line| !line.ends_with("packets are lost"))
 }
 
-/// Nothing is wrong, and each task reaches each other.
+/// Waits until the doctor reports no problem and every task reaches every other.
 fn sound(cluster: &Cluster) -> Result<()> {
     wait_doctor(cluster, "a sound network", |text| {
         text.contains("Nothing is wrong.")
@@ -76,7 +79,8 @@ fn all_reach_all(cluster: &Cluster, service: &str) -> Result<()> {
     Ok(())
 }
 
-/// By virtual IP as before, also where all is sealed, and from outside through each node with the client's address.
+/// Like `sound`, but also checks the encrypted network, and that external requests through each node preserve
+/// the client's address.
 fn sound_on_all_ways(cluster: &Cluster, third_address: &str) -> Result<()> {
     sound(cluster)?;
     all_reach_all(cluster, "sealed")?;
@@ -100,7 +104,7 @@ fn a_closed_port_is_named(cluster: &Cluster) -> Result<()> {
          add rule bridge closed pass ip saddr {{ {one}, {other} }} ip daddr {{ {one}, {other} }} udp dport 4788 drop'"
     );
     cluster.bed.at_switch(&close)?.ok()?;
-    // And a rule of host 1 that its agent can neither come before nor take away.
+    // Also add a drop rule on host 1 that its agent can neither precede nor remove.
     cluster.bed.host(1).sh(&format!(
         "nft 'add table ip strict; add chain ip strict early {{ type filter hook prerouting priority -300; }}; \
          add rule ip strict early ip saddr {other} udp dport 4788 drop'"
@@ -119,7 +123,7 @@ fn a_closed_port_is_named(cluster: &Cluster) -> Result<()> {
 }
 
 fn smaller_packets_between_hosts_are_named(cluster: &Cluster) -> Result<()> {
-    // The switch's port of host 3, not its device.
+    // Lower the MTU of host 3's switch port. The host's own interface is unchanged.
     cluster.bed.at_switch("ip link set h3 mtu 1300")?.ok()?;
     wait_doctor(cluster, "lost large packets to be named", |text| {
         let pair = |one: &str| {
@@ -160,7 +164,7 @@ fn a_reboot_an_upgrade_and_another_address_need_no_hand(cluster: &Cluster) -> Re
     cluster.ok(
         "service create --name sealed --mode global --network vault -p 9100:9000 --no-resolve-image shoal/traffic:1",
     )?;
-    // The manager's own host is one of them.
+    // Host 1 is the manager.
     for host in [1, 2] {
         cluster.bed.host(host).reboot()?;
     }

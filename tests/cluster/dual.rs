@@ -1,5 +1,5 @@
-//! IPv6 beside IPv4 on real hosts: a stack whose networks have it and one that has not, asked by name, virtual IP and
-//! published port, from containers and from outside.
+//! Dual-stack networking on real hosts. A stack has networks with and without IPv6, and the tests reach its
+//! tasks by name, virtual IP and published port, from containers and from outside the cluster.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -11,9 +11,9 @@ use shoal_tests::guide::page;
 
 const SOON: Duration = Duration::from_secs(60);
 const HOSTS: [usize; 3] = [1, 2, 3];
-/// A host that is no node: a client from outside, and somebody to be called there.
+/// A host outside the cluster, used as the external client.
 const OUTSIDE: usize = 4;
-/// Questions from one client, each over a connection of its own.
+/// Requests per client, each on a new connection.
 const ASKED: usize = 30;
 
 const STACK: &str = r#"
@@ -41,7 +41,7 @@ networks:
   inside: {enable_ipv6: true, internal: true}
 "#;
 
-/// Runs a command in the container of a service of the stack on this host.
+/// Runs a command in a container of the stack's `service` on `host`.
 fn inside(cluster: &Cluster, host: usize, service: &str, command: &str) -> Result<String> {
     let filter = format!("label=com.docker.swarm.service.name=dual_{service}");
     let quoted = command.replace('\'', r"'\''");
@@ -49,13 +49,13 @@ fn inside(cluster: &Cluster, host: usize, service: &str, command: &str) -> Resul
     cluster.bed.host(host).sh(&run)
 }
 
-/// The containers' names in answers of `shoal/traffic`.
+/// Returns the names of the containers that sent these `shoal/traffic` responses.
 fn names(answers: &str) -> BTreeSet<&str> {
     let lines = answers.lines().filter(|line| line.contains(" version "));
     lines.filter_map(|line| line.split(' ').next()).collect()
 }
 
-/// IPv6 addresses in what busybox's `nslookup` prints for a name.
+/// Parses the IPv6 addresses from the output of busybox's `nslookup`.
 fn addresses(text: &str) -> BTreeSet<Ipv6Addr> {
     let answer = text.split_once("Name:").map_or("", |(_, answer)| answer);
     answer
@@ -64,14 +64,14 @@ fn addresses(text: &str) -> BTreeSet<Ipv6Addr> {
         .collect()
 }
 
-/// Who calls: a host, or a container of a service on it.
+/// The source of a request: a host, or a service's container on a host.
 #[derive(Debug, Clone, Copy)]
 enum From {
     Host(usize),
     Task(usize, &'static str),
 }
 
-/// Calls over IPv6 alone. Answers what it was told, and words about what was lost.
+/// Sends requests over IPv6 only. Returns the responses and the reports of lost requests.
 fn ask(cluster: &Cluster, from: From, (way, at): (&str, &str), wait_ms: u32) -> Result<String> {
     let words = format!("ask --{way} {at} --ipv6 yes --count {ASKED} --fresh yes --wait {wait_ms} || true");
     match from {
@@ -86,13 +86,13 @@ fn ask(cluster: &Cluster, from: From, (way, at): (&str, &str), wait_ms: u32) -> 
     }
 }
 
-/// Asks until that many tasks answer and nothing is lost; answers what was told.
+/// Retries until `tasks` different tasks respond and no request is lost. Returns the responses.
 fn wait_all(cluster: &Cluster, from: From, (way, at): (&str, &str), tasks: usize) -> Result<String> {
     let path = format!("{way} {at} from {from:?}");
     wait_for_responses(&path, tasks, SOON, || ask(cluster, from, (way, at), 700))
 }
 
-/// One question is not answered over IPv6.
+/// Returns whether a single TCP request over IPv6 gets no response.
 fn is_silent(cluster: &Cluster, from: From, at: &str) -> Result<bool> {
     let words = format!("ask --tcp {at} --ipv6 yes --wait 700 2>&1 || true");
     let text = match from {
@@ -198,7 +198,7 @@ fn names_have_ipv6_addresses(cluster: &Cluster) -> Result<()> {
         };
         let text = inside(cluster, host, "each", &format!("nslookup {address}"))?;
         assert!(text.contains("name = dual_web"), "{text}");
-        // No address of that kind, and not an unknown name.
+        // On an IPv4-only network, an AAAA query gets an empty response instead of NXDOMAIN.
         lookup(cluster, (host, "four"), "four", 0)?;
         let own = inside(
             cluster,
@@ -216,7 +216,7 @@ fn names_have_ipv6_addresses(cluster: &Cluster) -> Result<()> {
 
 fn every_task_is_reached(cluster: &Cluster) -> Result<()> {
     for (host, way) in HOSTS.into_iter().flat_map(|host| [(host, "tcp"), (host, "udp")]) {
-        // From clients, and from a task to its own service.
+        // Send from another service, and from a task to its own service.
         for from in ["each", "web"] {
             wait_all(cluster, From::Task(host, from), (way, "web:9000"), 3)?;
         }
@@ -251,7 +251,8 @@ fn networks_are_apart(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Every node answers on its IPv6 address, all tasks answer, and they see who asked.
+/// Every node serves the published port on its IPv6 address, all tasks respond, and they see the client's
+/// address.
 fn the_mesh_answers_over_ipv6(cluster: &Cluster) -> Result<()> {
     let from = format!(" from {} ", cluster.bed.host(OUTSIDE).ipv6_address());
     for host in HOSTS {
@@ -266,8 +267,8 @@ fn the_mesh_answers_over_ipv6(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Tasks on no network but the cluster's own: a client from outside and the nodes themselves reach all of them, and they
-/// see the client.
+/// Tasks with no user-defined network are reachable from an external client and from the nodes, and see the
+/// external client's address.
 fn lone_tasks_answer_over_ipv6(cluster: &Cluster) -> Result<()> {
     cluster.ok("service create --name lone --mode global --no-resolve-image -p 8000:9000 shoal/traffic:1")?;
     let from = format!(" from {} ", cluster.bed.host(OUTSIDE).ipv6_address());
@@ -309,7 +310,7 @@ fn ports_of_one_kind_answer_in_it_alone(cluster: &Cluster) -> Result<()> {
     })?;
     let text = ask(8002)?;
     assert!(!text.contains(" version "), "{text}");
-    // It is nobody else's either.
+    // The node reserves each port only in the address family that it is published in.
     let held = cluster.bed.host(1).sh("ss -ltn")?;
     assert!(
         held.contains("[::]:8002") && !held.contains("[::]:8001"),

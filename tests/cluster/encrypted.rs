@@ -1,7 +1,8 @@
-//! An encrypted network on three hosts: what is reached, what somebody on the wire reads, what happens without the seal,
-//! to whom was removed, with other keys, and after every blow to agent and program.
+//! An encrypted network on three hosts. Covers connectivity, packet captures, failing closed without
+//! WireGuard, key rotation, node removal, and recovery from faults in the agent and the userspace WireGuard
+//! process.
 //!
-//! `SHOAL_SEAL_ROUNDS` says how often all blows are dealt; CI makes do with one round.
+//! `SHOAL_SEAL_ROUNDS` sets how many times the faults are injected. The default is one round.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,22 +11,23 @@ use shoal_tests::bed::{Host, Output, Result, image, wait_for};
 use shoal_tests::cluster::{Cluster, wait_for_responses};
 
 const SOON: Duration = Duration::from_secs(60);
-/// After this long traffic is back from any blow, on a busy machine, too; without the agent it takes a second.
+/// Deadline for traffic to recover from any injected fault, with a wide margin for a busy machine.
 const BACK: Duration = Duration::from_secs(40);
 const HOSTS: [usize; 3] = [1, 2, 3];
-/// What answers carry.
+/// Text that every response contains.
 const PLAINTEXT: &str = " version 1 from ";
-/// Ends whoever seals: the program, where there is one, not the shell that looks for it; else the kernel's device.
+/// Stops WireGuard: kills the userspace process if there is one, and otherwise deletes the kernel device. The
+/// brackets keep `pkill` from matching its own shell.
 const UNSEAL: &str = "pkill -KILL -f '[s]hoal-agent tunnel' || ip link delete shlwg || true";
-/// Makes the program hang, where there is one.
+/// Suspends the userspace WireGuard process, if there is one.
 const HANG: &str = "pkill -STOP -f '[s]hoal-agent tunnel' || true";
 
-/// A shell's words for the container of a service on this host.
+/// Returns a shell expression for the id of the service's container on the current host.
 fn container(service: &str) -> String {
     format!("$(docker ps --quiet --filter label=com.docker.swarm.service.name={service} | head -n 1)")
 }
 
-/// The answers to questions from the container of a service on a host.
+/// Runs `traffic ask` in the service's container on a host, and returns its output.
 fn ask(cluster: &Cluster, (host, service): (usize, &str), words: &str) -> Result<String> {
     let run = format!(
         "docker exec {} traffic ask {words} 2>&1 || true",
@@ -38,7 +40,7 @@ fn address(cluster: &Cluster, host: usize, service: &str, network: &str) -> Resu
     shown(cluster, (host, service), &format!("{network}.IPAddress"))
 }
 
-/// The address beside that, as one writes it before a port.
+/// Returns the container's IPv6 address in brackets, ready for a port suffix.
 fn ipv6_address(cluster: &Cluster, host: usize, service: &str, network: &str) -> Result<String> {
     let address = shown(cluster, (host, service), &format!("{network}.GlobalIPv6Address"))?;
     Ok(format!("[{}]", address.trim()))
@@ -50,13 +52,13 @@ fn shown(cluster: &Cluster, (host, service): (usize, &str), what: &str) -> Resul
     cluster.bed.host(host).sh(&look)
 }
 
-/// The containers' names in answers.
+/// Returns the names of the containers that sent these responses.
 fn names(answers: &str) -> BTreeSet<&str> {
     let lines = answers.lines().filter(|line| line.contains(PLAINTEXT));
     lines.filter_map(|line| line.split(' ').next()).collect()
 }
 
-/// Each task reaches each other by virtual IP and by address.
+/// Waits until the task on each host reaches all three tasks through the virtual IP.
 fn all_reach_all(cluster: &Cluster, within: Duration) -> Result<()> {
     for host in HOSTS {
         let request = || {
@@ -72,7 +74,8 @@ fn all_reach_all(cluster: &Cluster, within: Duration) -> Result<()> {
     Ok(())
 }
 
-/// What passes a host's cable meanwhile: lines with answers that can be read, and packets to a UDP port.
+/// Captures a host's traffic while `story` runs. Returns the number of lines with a plaintext response, and
+/// the number of packets to UDP `port`.
 fn on_the_wire(host: &Host, port: u16, story: impl FnOnce() -> Result<()>) -> Result<(usize, usize)> {
     let tcpdump = "tcpdump -q --immediate-mode -U -i eth0 -s 0 -w /tmp/wire";
     host.sh(&format!(
@@ -118,12 +121,13 @@ fn cluster() -> Result<Cluster> {
     Ok(cluster)
 }
 
-/// Of a client outside, whichever node runs the task: two of three are asked, and answer, through the seal.
+/// Tasks see an external client's address, including the two of three that are reached through the encrypted
+/// tunnel.
 fn the_mesh_answers_with_the_clients_address(cluster: &Cluster) -> Result<()> {
     let traffic = image::traffic()?;
     let at = cluster.bed.host(1).address();
     let ask = format!("{} ask --tcp {at}:9000 --count 30 --fresh yes", traffic.display());
-    // A node may hear of a task on another one a moment after all have answered elsewhere.
+    // Retry, because a node may learn of a remote task slightly later than the other nodes.
     let all = |text: Result<String>| {
         let text = text.map_err(|e| e.to_string())?;
         if names(&text).len() == 3 {
@@ -157,7 +161,7 @@ fn who_seals_is_told(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A capture shows what an open network sends and nothing of an encrypted one.
+/// A packet capture shows the payload of an unencrypted network, but not of an encrypted one.
 fn nobody_reads_it(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(2);
     for (service, network, port, is_read) in [("clear", "open", 4788, true), ("web", "sealed", 4787, false)] {
@@ -179,7 +183,8 @@ fn nobody_reads_it(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Without its program a node sends nothing, also not in the clear; what somebody sends in the clear is dropped.
+/// While WireGuard is down, a node does not fall back to plaintext. Incoming plaintext for an encrypted
+/// network is dropped.
 fn nothing_comes_or_goes_unsealed(cluster: &Cluster) -> Result<()> {
     let (host, to) = (cluster.bed.host(2), address(cluster, 1, "web", "sealed")?);
     let to6 = ipv6_address(cluster, 1, "web", "sealed")?;
@@ -194,7 +199,7 @@ fn nothing_comes_or_goes_unsealed(cluster: &Cluster) -> Result<()> {
         })?;
         assert_eq!(read, 0, "it was sent in the clear");
     }
-    // Somebody who has the host leads it into the open tunnel.
+    // Simulate a compromised host that routes the traffic through the unencrypted tunnel.
     host.sh(&format!(
         "nft flush chain ip shoal seal; ip route replace {to} via 10.255.0.1 dev shlvx onlink proto 171"
     ))?;
@@ -208,7 +213,8 @@ fn nothing_comes_or_goes_unsealed(cluster: &Cluster) -> Result<()> {
     all_reach_all(cluster, SOON)
 }
 
-/// A connection that is kept lives through restarts of the agent; after a blow to the program all is back by itself.
+/// An open connection survives agent restarts. After a WireGuard fault, traffic recovers without
+/// intervention.
 fn blows_end_nothing(cluster: &Cluster) -> Result<()> {
     let gentle = [
         "systemctl restart shoal-agent",
@@ -255,7 +261,8 @@ fn wait_says(cluster: &Cluster, arguments: &str, words: &str) -> Result<()> {
     })
 }
 
-/// Where the program cannot have its port, tasks and doctor say so; a new task waits for the seal.
+/// If the WireGuard port is in use, the task status and the doctor report it, and new tasks wait until
+/// encryption works.
 fn a_taken_port_is_told(cluster: &Cluster) -> Result<()> {
     let (host, traffic) = (cluster.bed.host(2), image::traffic()?);
     host.sh("systemctl stop shoal-agent")?;
@@ -264,7 +271,8 @@ fn a_taken_port_is_told(cluster: &Cluster) -> Result<()> {
         "setsid {} serve --udp 4787 >/dev/null 2>&1 </dev/null &",
         traffic.display()
     );
-    // Who was killed holds the port until it is gone; the agent must not be there before the other.
+    // The killed process holds the port until it exits, and the other listener must bind it before the agent
+    // starts.
     let held = "ss -Hlun sport = :4787 | grep -q .";
     host.wait_sh("the port to be free", SOON, &format!("! {held}"))?;
     host.sh(&serve)?;
@@ -288,7 +296,7 @@ fn a_taken_port_is_told(cluster: &Cluster) -> Result<()> {
     all_reach_all(cluster, SOON)
 }
 
-/// A node's new key is known to the others, and no other is.
+/// When a node generates a new key, its peers accept the new key and drop the old one.
 fn keys_are_followed(cluster: &Cluster) -> Result<()> {
     let key = |host: usize| cluster.bed.host(host).sh("wg show shlwg public-key");
     let before = key(2)?;
@@ -309,7 +317,7 @@ fn keys_are_followed(cluster: &Cluster) -> Result<()> {
     all_reach_all(cluster, BACK)
 }
 
-/// Who was removed may still hold its key: nobody listens to it.
+/// A removed node may still have its key, but the other nodes no longer accept it.
 fn a_removed_node_is_cut_off(cluster: &Cluster) -> Result<()> {
     let (host, to) = (cluster.bed.host(3), address(cluster, 1, "web", "sealed")?);
     let words = format!("--udp {to}:9000 --count 5 --wait 400");

@@ -1,4 +1,5 @@
-//! The Engine comes and goes: what runs is not touched where it lives on, and is replaced on the same node where not.
+//! Docker Engine restarts and hangs, and pulls from a private registry. With live-restore, tasks survive an
+//! Engine restart. Without it, they are replaced on the same node.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ fn an_engine_restart_with_live_restore_concerns_no_task() -> Result<()> {
     host.engine_start()?;
     cluster.wait_ready(1)?;
     assert_eq!(cluster.wait_running("web", 2, SOON)?, before);
-    // The Engine works for new tasks again, and the old ones are still the same.
+    // New tasks start on the restarted Engine, and the old ones keep running.
     cluster.ok("service scale web=3")?;
     assert!(ids(&cluster.wait_running("web", 3, SOON)?).is_superset(&ids(&before)));
     Ok(())
@@ -32,7 +33,7 @@ fn without_live_restore_tasks_are_replaced_on_their_node_and_not_blamed() -> Res
     };
     let bed = Bed::with(2, &options)?;
     image::load(bed.hosts())?;
-    // Installing would set live-restore; here the operator has said no.
+    // The installer enables live-restore unless the operator has disabled it explicitly.
     for host in bed.hosts() {
         host.put("/etc/docker/daemon.json", "{\"live-restore\": false}\n")?;
     }
@@ -125,7 +126,7 @@ fn an_image_behind_a_password_is_had_with_the_clusters_credentials_also_on_a_lat
         .sh(&format!("printf %s {PASSWORD} | {login}"))?;
     cluster.ok(&format!("{create} {image}"))?;
     cluster.wait_running("private", 1, SOON)?;
-    // Elsewhere, on a node that has no such image, and at a time when nobody logs in.
+    // Move the task to a node that lacks the image, without a new login.
     cluster.ok("service update --constraint-rm node.hostname==h2 private")?;
     cluster.ok("node update --availability drain h2")?;
     wait_for("the task on h1", SOON, || {

@@ -1,4 +1,5 @@
-//! Nodes under real host firewalls: firewalld as Debian ships it, and a ruleset that the nftables service flushes.
+//! Nodes with real host firewalls: Debian's default firewalld, and a ruleset that the nftables service
+//! flushes.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ const PURGE: &str = "/usr/local/lib/shoal/uninstall.sh --purge";
 /// Each request picks one of two tasks at random, so 30 requests reach both.
 const REQUESTS: &str = "--count 30 --fresh yes --wait 2000";
 
-/// Waits until both tasks of the service `web` answer every request: from each task, and from outside through each node.
+/// Waits until both tasks of the service `web` respond to every request, from each task and from outside
+/// through each node.
 fn wait_for_traffic(cluster: &Cluster) -> Result<()> {
     let task = "$(docker ps --quiet --filter label=com.docker.swarm.service.name=web)";
     let client = image::traffic()?;

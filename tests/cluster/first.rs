@@ -1,7 +1,10 @@
-//! Containers whose first instruction is a call: to a virtual IP, to a task on their own node, to one on another, with
-//! both settings of what bridges show to the ruleset, and while the agent restarts. Nothing is tried again.
+//! A container's very first request must succeed without a retry.
 //!
-//! `SHOAL_FIRST_CALLS` says how many containers call each of the three; `deploy/test --full` sets 12.
+//! Each container sends one request as soon as it starts: to a virtual IP, to a task on the same node, or to
+//! a task on another node. The tests run with bridge netfilter on and off, and during agent restarts.
+//!
+//! `SHOAL_FIRST_CALLS` sets the number of containers for each of the three targets. `deploy/test --full` sets
+//! it to 12.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,13 +13,14 @@ use shoal_tests::bed::{Host, Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
-/// Containers that call each target, unless the environment says otherwise.
+/// Default number of containers per target.
 const CALLS: usize = 2;
-/// Containers that are started at a time.
+/// Number of containers started concurrently.
 const AT_A_TIME: usize = 4;
-/// How long a call may take: less than the second after which the kernel would try again what was lost.
+/// Request timeout. It is below the kernel's one-second retransmission delay, so a lost packet fails the
+/// request.
 const WAIT_MS: u64 = 900;
-/// What bridges do with packets between their ports.
+/// The sysctl that passes bridged packets through netfilter.
 const BRIDGING: &str = "net.bridge.bridge-nf-call-iptables";
 
 fn calls() -> usize {
@@ -24,7 +28,8 @@ fn calls() -> usize {
     text.map_or(CALLS, |text| text.parse().expect("SHOAL_FIRST_CALLS is a number"))
 }
 
-/// Starts containers that each call one of the addresses at once. The words of those that got no answer.
+/// Starts `calls` containers per address, each of which sends one request immediately. Returns the output of
+/// those that got no response.
 fn failed(host: &Host, addresses: &[(&str, String)], calls: usize) -> Result<Vec<String>> {
     let targets: Vec<String> = addresses
         .iter()
@@ -47,7 +52,7 @@ fn failed(host: &Host, addresses: &[(&str, String)], calls: usize) -> Result<Vec
     Ok(said.lines().map(str::to_owned).collect())
 }
 
-/// Addresses of the virtual IP, of the task on this host, and of one elsewhere.
+/// Returns the virtual IP, the address of the task on `host`, and the address of a task on another host.
 fn targets(cluster: &Cluster, host: &Host) -> Result<[(&'static str, String); 3]> {
     let ask = |name: &str| {
         let run = format!(
@@ -115,13 +120,13 @@ fn the_first_request_succeeds_without_bridge_netfilter(cluster: &Cluster) -> Res
 /// `port_flag` is the flag that the agent sets on bridge ports for this value of [`BRIDGING`].
 fn the_first_request_succeeds(cluster: &Cluster, bridging: &str, port_flag: &str) -> Result<()> {
     let host = cluster.bed.host(2);
-    // The agent reads the setting at its next full check, which a restart triggers.
+    // The agent reads the sysctl during a full reconcile, which a restart triggers.
     host.sh(&format!(
         "sysctl -w {BRIDGING}={bridging} && systemctl restart shoal-agent"
     ))?;
     let flag_is_set = format!("cat /sys/class/net/shl*/brif/*/{port_flag} | grep -x 1");
     host.wait_sh("the bridge ports to be reconfigured", SOON, &flag_is_set)?;
-    // Existing tasks have neighbour entries from the other setting.
+    // Replace the tasks, because they have neighbour entries from the previous setting.
     cluster.ok("service update --force --no-resolve-image web")?;
     let targets = targets(cluster, host)?;
     let failed_calls = failed(host, &targets, calls())?;

@@ -1,5 +1,5 @@
-//! Every flag of `service create` and `service update`, seen from where it matters: inside the container, at the Engine,
-//! or in what the cluster keeps. A flag without a row here fails the test.
+//! Checks the effect of every flag of `service create` and `service update`: inside the container, in `docker
+//! inspect`, or in the stored spec. A flag without a row in these tables fails the test.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,15 +11,15 @@ use shoal_tests::cluster::{Cluster, Running};
 
 const SOON: Duration = Duration::from_secs(40);
 
-/// Where the effect of a flag is looked for, and what must be there.
+/// Where to observe the effect of a flag, and the expected text.
 enum See {
-    /// A shell command in the container prints this.
+    /// A shell command to run in the container, and its expected output.
     Inside(&'static str, &'static str),
-    /// `docker inspect --format` of the container prints this.
+    /// A `docker inspect --format` template for the container, and its expected output.
     Engine(&'static str, &'static str),
-    /// `service inspect` has this value at this JSON pointer.
+    /// A JSON pointer into the output of `service inspect`, and the expected value.
     Kept(&'static str, &'static str),
-    /// A request to this port of the host is answered.
+    /// A host port that must respond to a request.
     Answers(u16),
 }
 
@@ -27,7 +27,7 @@ use See::{Answers, Engine, Inside, Kept};
 
 type Row = (&'static str, &'static str, See);
 
-/// A service with as much as fits one: flag, value, where to look.
+/// All flags that can be combined in one service, as (flag, value, check).
 const RICH: &[Row] = &[
     ("env", "COLOR=blue", Inside("echo $COLOR", "blue")),
     ("env-file", "/root/vars", Inside("echo $SIZE", "big")),
@@ -312,7 +312,7 @@ const RICH: &[Row] = &[
     ),
 ];
 
-/// What does not go together with the above.
+/// Flags that conflict with those in `RICH`.
 const PLAIN: &[Row] = &[
     ("mode", "global", Kept("/Spec/Mode/Global", "{}")),
     (
@@ -339,7 +339,7 @@ const PLAIN: &[Row] = &[
     ),
 ];
 
-/// What only `service update` takes, on the plain service: what is added first is taken away after.
+/// Flags that only `service update` accepts. They are applied to the service created from `PLAIN`.
 const CHANGED: &[Row] = &[
     ("image", "shoal/web:2", Inside("echo $VERSION", "2")),
     (
@@ -443,7 +443,7 @@ const CHANGED: &[Row] = &[
     ("force", "true", Kept("/Spec/TaskTemplate/ForceUpdate", "1")),
 ];
 
-/// Takes away what the rows above added: flag and value.
+/// Flags and values that undo the `-add` flags in `CHANGED`.
 const REMOVED: &[(&str, &str)] = &[
     ("env-rm", "COLOR"),
     ("group-rm", "50"),
@@ -466,7 +466,7 @@ const REMOVED: &[(&str, &str)] = &[
     ("depends-on-rm", "base"),
 ];
 
-/// Flags with a test of their own: a number for jobs, which are refused until they exist; and what only newer Engines do.
+/// Flags that other tests cover: one applies only to jobs, and the other needs a newer Engine.
 const APART: &[&str] = &["max-concurrent", "health-start-interval"];
 
 #[test]
@@ -498,7 +498,7 @@ shoal_tests::scenarios!(
     ]
 );
 
-/// A cluster with the objects that the rows refer to.
+/// Creates a cluster with the objects that the rows refer to.
 fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
@@ -554,7 +554,7 @@ fn update_flags_take_effect(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Engines do it from API 1.44 on; an older one refuses the task, with both numbers.
+/// The flag needs Engine API 1.44. On an older Engine the task is rejected with both version numbers.
 fn a_start_interval_is_done_or_refused_by_the_engine_s_version(cluster: &Cluster) -> Result<()> {
     let create = "service create --name slow --health-cmd true --health-start-interval 2s --restart-condition none \
                   --no-resolve-image shoal/web:1";
@@ -578,7 +578,7 @@ fn a_start_interval_is_done_or_refused_by_the_engine_s_version(cluster: &Cluster
     Ok(())
 }
 
-/// One flag as the shell takes it.
+/// Formats a flag and its value as a quoted shell argument.
 fn word(flag: &str, value: &str) -> String {
     format!("'--{flag}={value}'")
 }

@@ -1,5 +1,5 @@
-//! The operator's guide is true: its command blocks run in their order on three fresh hosts, and every command of ours
-//! that it names exists.
+//! Checks the operator's guide against the product: its command blocks run in order on three fresh hosts, and
+//! the Shoal commands and error messages that it quotes exist.
 
 use std::path::Path;
 
@@ -53,7 +53,7 @@ fn every_command_beside_a_docker_command_exists() -> Result<()> {
             };
             let words = command.split_whitespace();
             let mut verbs: Vec<&str> = words.clone().take_while(name).collect();
-            // At most program, noun and verb; then come names.
+            // Keep at most the program, noun and verb. The remaining tokens are arguments.
             verbs.truncate(if verbs[0] == "shoal" { 3 } else { 2 });
             let help = host.sh(&format!("{} --help", verbs.join(" ")))?;
             for flag in words.filter(|word| word.starts_with('-')) {
@@ -78,7 +78,7 @@ fn the_messages_of_the_troubleshooting_page_are_said_somewhere() {
             if path.is_dir() {
                 folders.push(path);
             } else if path.extension().is_some_and(|end| end == "rs" || end == "sh") {
-                // A message that is broken over two lines of source is still one message.
+                // Join line continuations, so that a message that spans source lines still matches.
                 let text = std::fs::read_to_string(&path).expect("sources are UTF-8");
                 said.push_str(
                     &text

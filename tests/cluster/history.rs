@@ -1,6 +1,11 @@
-//! The history checker: writers and readers through all managers while the leader is killed, cut off and stopped. Every
-//! acknowledged write is there, once, on every manager; no write is carried out twice; no read shows what nobody wrote,
-//! and none goes back; no task is restarted.
+//! History checker for Raft consistency. A writer and a reader run against each manager while the leader is
+//! repeatedly killed, suspended and partitioned. The recorded history must show that:
+//!
+//! - every acknowledged write is present exactly once on every manager;
+//! - no write is applied twice;
+//! - a read includes all writes acknowledged before it, and no value that has not been written;
+//! - reads are monotonic;
+//! - no task is restarted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Child;
@@ -9,14 +14,15 @@ use std::time::Duration;
 use shoal_tests::bed::{Host, Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
-/// How often the leader is disturbed. `deploy/test --full` sets `SHOAL_HISTORY_ROUNDS` to 200.
+/// Default number of leader faults. `deploy/test --full` sets `SHOAL_HISTORY_ROUNDS` to 200.
 const ROUNDS: usize = 9;
-/// Successful writes, and reads, that each round waits for. A busy machine would otherwise leave too few to check.
+/// Successful writes and reads that each round waits for. A busy machine would otherwise record too few to
+/// check.
 const CALLS_PER_ROUND: usize = 3;
 const SOON: Duration = Duration::from_secs(60);
 
-/// A short rest after each call leaves something of the machine to the managers, and to other tests.
-/// One line per call: `W START END CODE NAME WHY`, times in nanoseconds of the machine's one clock.
+/// Writer loop. It logs one line per call: `W START END CODE NAME ERROR`, with times in nanoseconds from the
+/// clock that all hosts share. The short sleep leaves CPU time for the managers and for other tests.
 const WRITER: &str = r#"
 i=0
 while [ ! -e /root/stop ]; do
@@ -27,7 +33,7 @@ while [ ! -e /root/stop ]; do
   sleep 0.1
 done >> /root/writes.log
 "#;
-/// One line per call that succeeded: `R START END NAME…`.
+/// Reader loop. It logs one line per successful call: `R START END NAME…`.
 const READER: &str = r#"
 while [ ! -e /root/stop ]; do
   start=$(date +%s%N)
@@ -88,7 +94,8 @@ fn nothing_acknowledged_is_lost_and_no_read_goes_back() -> Result<()> {
     check(&cluster)
 }
 
-/// Takes the leader away in one of three ways until another one leads, and gives it back.
+/// Kills, suspends or unplugs the leader, depending on the round, and then restores it. A suspended or
+/// unplugged leader is restored only after another manager has been elected.
 fn disturb(cluster: &Cluster, round: usize) -> Result<()> {
     let number = cluster.leader()?;
     let host = cluster.bed.host(number);
@@ -166,7 +173,8 @@ fn is_acknowledged(writes: &[Write], name: &str) -> bool {
         .any(|write| write.acknowledged && write.name == name)
 }
 
-/// Each name is written by one call: only that call's own repetition could find it taken.
+/// Each name is written by a single call, so a name conflict means that a retry of that call was applied a
+/// second time.
 fn no_write_is_carried_out_twice(writes: &[Write]) {
     let repeated = writes
         .iter()
@@ -192,8 +200,8 @@ fn every_read_shows_what_was_acknowledged_and_nothing_else(writes: &[Write], rea
     }
 }
 
-/// A read that began after others had ended shows at least what they showed: nothing is removed here. Answers what was
-/// ever seen.
+/// Asserts that each read includes the results of all reads that finished before it began. This holds because
+/// the test deletes no config. Returns all names that any read returned.
 fn no_read_goes_back(reads: &mut [Read]) -> BTreeSet<String> {
     reads.sort_by_key(|read| read.start);
     let mut by_end: Vec<usize> = (0..reads.len()).collect();
@@ -211,7 +219,8 @@ fn no_read_goes_back(reads: &mut [Read]) -> BTreeSet<String> {
     seen
 }
 
-/// On this manager's own state, which no other one answers for.
+/// Waits until the manager on `host` has each name exactly once. `--stale` reads its local state instead of
+/// the leader's.
 fn every_name_once(host: &Host, names: &BTreeSet<&str>) -> Result<()> {
     wait_for(&format!("all that was written on {}", host.name()), SOON, || {
         let out = host

@@ -1,4 +1,4 @@
-//! Builds, registry credentials and container creation on hosts whose Engine settings differ from the defaults.
+//! Image builds, registry credentials and container creation on hosts with non-default Engine settings.
 
 use std::time::Duration;
 

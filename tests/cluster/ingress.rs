@@ -1,5 +1,5 @@
-//! The node's port is the agent's: no connection fails while tasks are replaced, and a port that something else holds is
-//! told with its holder and heals.
+//! Published ports on a single node. No connection fails while tasks are replaced. A port conflict is
+//! reported with the owning process, and resolves once the port is free.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,16 +8,16 @@ use shoal_tests::bed::{Host, Result, image, wait_for};
 use shoal_tests::cluster::{Cluster, ids};
 
 const SOON: Duration = Duration::from_secs(60);
-/// Datagrams, one every 5 ms, that a dead task's client may lose once the Engine has told of the end.
+/// Maximum datagrams, sent every 5 ms, that a client may lose after the Engine has reported its task's exit.
 const LOST_MAX: usize = 60;
-/// Datagrams that an update of two tasks may lose: a client is moved twice at most, and with each move goes the answer that
-/// was on its way, because the kernel has just forgotten whose it is.
+/// Maximum datagrams lost during an update of two tasks. A client is moved at most twice. Each move deletes
+/// its conntrack entry, which drops the response in flight.
 const MOVED_MAX: usize = 2;
-/// Clients that ask all the time.
+/// Number of concurrent HTTP clients.
 const CLIENTS: usize = 3;
 
-/// Sends ten requests a second, each on a new connection, until `/tmp/stop` exists. Appends each request's curl exit code
-/// to `/tmp/codes`.
+/// Returns a script that sends ten requests per second, each on a new connection, until `/tmp/stop` exists.
+/// It appends each request's curl exit code to `/tmp/codes`.
 fn client(address: &str) -> String {
     format!(
         "while [ ! -e /tmp/stop ]; do curl -sf --max-time 10 --rate 10/s --header 'Connection: close' --output /dev/null \
@@ -90,7 +90,7 @@ fn no_connection_fails_through_an_update(cluster: &Cluster) -> Result<()> {
     cluster.ok("service rm web").map(drop)
 }
 
-/// One client that asks all the time, through an update and through the end of the task that answers it.
+/// A UDP client sends continuously during a rolling update, and while the task that serves it is killed.
 fn datagrams_find_a_task_through_an_update(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     cluster.ok("service create --name echo --replicas 2 --no-resolve-image -p 9000:9000/udp -p 9001:9000 shoal/traffic:1")?;
@@ -100,7 +100,8 @@ fn datagrams_find_a_task_through_an_update(cluster: &Cluster) -> Result<()> {
     let mut client = host.spawn(&format!(
         "exec {traffic} ask --udp {address}:9000 --pause 5 --wait 6000 --until /tmp/enough >/tmp/datagrams"
     ))?;
-    // What was answered since a line of the client's, once there are enough answers.
+    // Waits for 20 matching responses after line `since` of the client's output, and returns all lines after
+    // it.
     let answers = |since: usize, words: &str| {
         wait_for(&format!("datagrams answered with {words:?}"), SOON, || {
             let all = host.sh("cat /tmp/datagrams").map_err(|e| e.to_string())?;
@@ -127,8 +128,8 @@ fn datagrams_find_a_task_through_an_update(cluster: &Cluster) -> Result<()> {
         lost.len() <= MOVED_MAX,
         "datagrams were lost in an update: {lost:?}"
     );
-    // The task that answers dies: the other one, and nobody else, goes on. The command ends when the Engine knows of the
-    // end, which takes an Engine with much to do a while.
+    // Kill the task that serves the client; the other task must take over. `docker kill` returns once the
+    // Engine has seen the exit, which can take a while on a busy Engine.
     let dies = updated.last().and_then(task).expect("a line names its task");
     let told = host.sh(&format!(
         "docker kill $(docker ps -q --filter label=com.docker.swarm.service.name=echo | xargs docker inspect \
@@ -154,8 +155,8 @@ fn datagrams_find_a_task_through_an_update(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Waits until both do: a container runs before its program listens, and the node hears of it a moment later. All are of
-/// the first image.
+/// Waits until both tasks respond, and asserts that they run version 1. The wait is needed because a
+/// container runs before its process listens, and the node learns of the task slightly later.
 fn both_tasks_answer(host: &Host, ask: &str) -> Result<()> {
     let lines = wait_for("both tasks to answer", SOON, || {
         let lines = host.sh(&format!("{ask} --count 24 --fresh yes"));

@@ -1,4 +1,4 @@
-//! Installing, upgrading and uninstalling the package, and the quickstart, on hosts with real systemd.
+//! Tests installing, upgrading and uninstalling the package, and the quickstart, on hosts with real systemd.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use shoal_tests::cluster::Cluster;
 use crate::preflight::put_program;
 
 const SOON: Duration = Duration::from_secs(60);
-/// For commands that install a Docker Engine.
+/// Timeout for commands that install a Docker Engine.
 const INSTALL_WITHIN: Duration = Duration::from_secs(500);
 
-/// A `test` expression that holds while the tmpfs for secrets is mounted.
+/// A `test` expression that is true while the tmpfs for secrets is mounted.
 const SECRETS_MOUNTED: &str = "\"$(stat -c %m /run/shoal/secrets 2>/dev/null)\" = /run/shoal/secrets";
 
 const COMPLETIONS: [&str; 3] = [
@@ -33,7 +33,7 @@ fn install_and_uninstall_are_repeatable_and_leave_containers_alone() -> Result<(
     host.sh("docker run --detach --name mine shoal/idle:1")?;
     let started = "docker inspect --format '{{.State.StartedAt}} {{.State.Running}}' mine";
     let before = host.sh(started)?;
-    // Offline, and on Ubuntu as on Debian.
+    // The installer must work offline, and accept Ubuntu like Debian.
     host.unplug()?;
     host.put("/etc/os-release", "ID=ubuntu\nID_LIKE=debian\n")?;
     let first = package::install(host, "")?;
@@ -137,7 +137,8 @@ fn with_engine_starts_an_engine_that_is_stopped() -> Result<()> {
     host.sh("systemctl is-active docker && docker version").map(drop)
 }
 
-/// Hosts have no network, so the programs come from the package and `cargo build` is a no-op. Everything else is real.
+/// Hosts have no internet access, so the binaries come from the package and `cargo build` is a stub.
+/// Everything else is real.
 #[test]
 fn the_quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
     let bed = Bed::of(&[Engine::Absent])?;
@@ -165,7 +166,7 @@ fn the_quickstart_serves_its_stack_on_a_minimal_debian() -> Result<()> {
         .map(drop)
 }
 
-/// Another program with the same name keeps running.
+/// An unrelated process with the same name must keep running.
 #[test]
 fn uninstall_stops_daemons_that_were_started_without_systemd() -> Result<()> {
     let bed = Bed::new(1)?;
@@ -191,7 +192,7 @@ fn uninstall_stops_daemons_that_were_started_without_systemd() -> Result<()> {
         "/root/own/shoal-agent run --data-dir /root/own/data --socket /root/own/sock --health 127.0.0.1:4799";
     host.sh(&format!("setsid {other} --secrets-dir /run/shoal/secrets >/root/own/log 2>&1 </dev/null & echo $! >/root/own/pid"))?;
     host.wait_sh("another agent", SOON, "test -S /root/own/sock")?;
-    // An upgrade replaces the file under the running program.
+    // An upgrade replaces the binary of the running process.
     host.sh("shoal-package/install.sh --no-start")?;
     let printed = host.sh("/usr/local/lib/shoal/uninstall.sh")?;
     for daemon in ["shoal-manager", "shoal-agent"] {
@@ -209,7 +210,8 @@ fn a_purge_takes_the_tasks_and_the_state_and_nothing_else() -> Result<()> {
     host.sh("echo hush | shoal secret create word -")?;
     host.sh("shoal network create --ipv6 net")?;
     cluster.ok("service create --name web --secret word --network net --no-resolve-image shoal/web:1")?;
-    // The Engine's rules drop what is forwarded; a firewall of nftables has rules of ours, too.
+    // The Engine's iptables rules already drop forwarded packets. Add an nftables firewall, so that the agent
+    // inserts its rules into both.
     let wall = "add table inet wall; add chain inet wall in { type filter hook input priority 5; policy accept; }; \
                 add rule inet wall in tcp dport 1 drop";
     host.sh(&format!("nft '{wall}'"))?;
@@ -226,7 +228,7 @@ fn a_purge_takes_the_tasks_and_the_state_and_nothing_else() -> Result<()> {
     );
     let said = out.ok()?;
     assert!(said.contains("1 containers of tasks removed"), "{said}");
-    // The bed mounts a disk there, as an operator may.
+    // The bed mounts a disk on `/var/lib/shoal`, as an operator might, so the empty directory remains.
     host.sh("test -z \"$(ls -A /var/lib/shoal)\" && test ! -e /etc/shoal && test ! -e /run/shoal")?;
     host.sh(&format!("! test {SECRETS_MOUNTED}"))?;
     assert_eq!(host.sh("docker ps --all --format '{{.Names}}'")?, "mine");

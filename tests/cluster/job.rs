@@ -1,12 +1,15 @@
-//! The real job on real input: three managers, three workers, one stack with the keys that people write; deployed, scaled,
-//! updated, rolled back by itself; a leader killed, a worker unplugged, brought back, drained, removed.
+//! End-to-end life cycle of a typical stack on three managers and three workers.
+//!
+//! The stack is deployed, scaled, updated and automatically rolled back. Along the way the leader is killed,
+//! one worker is unplugged and reconnected, and another is drained.
 
 use std::time::Duration;
 
 use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
-/// Six hosts share one machine, and an update goes task by task: several times what it takes where nothing else runs.
+/// Several times the duration on an idle machine, because six hosts share the machine and updates replace one
+/// task at a time.
 const SOON: Duration = Duration::from_secs(180);
 
 const STACK: &str = r#"
@@ -48,7 +51,7 @@ secrets: { db_password: { file: ./db_password.txt } }
 configs: { nginx_conf: { file: ./nginx.conf } }
 "#;
 
-/// The command that deploys the stack with that image of `web`.
+/// Returns the command that deploys the stack with version `image` of `web`.
 fn deploy(image: u32) -> String {
     format!("cd /root/job && WEB={image} shoal stack deploy --resolve-image never -c stack.yaml job")
 }
@@ -60,7 +63,7 @@ fn versions(cluster: &Cluster, image: &str, count: usize) -> Result<()> {
         if right {
             return Ok(());
         }
-        // What the cluster itself says of it, for whoever reads the failure.
+        // Include the cluster's own view in the failure message.
         let said = cluster
             .shoal("service ps --no-trunc job_web")
             .map_err(|e| e.to_string())?;
@@ -102,7 +105,7 @@ fn it_is_removed(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Scales `web` to two tasks for each worker, and returns their image.
+/// Scales `web` to two tasks per worker, and returns their image.
 fn scale_to_six(cluster: &Cluster) -> Result<String> {
     cluster.ok("service scale job_web=6")?;
     Ok(cluster.wait_running("job_web", 6, SOON)?.remove(0).image)
@@ -128,7 +131,8 @@ fn it_is_deployed_as_written(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Where it comes from, what the loss of a node would do, and why something has no place.
+/// Checks `why`, `simulate` and `cluster status`: a task's origin, the effect of losing nodes, and the reason
+/// that a task is pending.
 fn it_explains_itself(cluster: &Cluster) -> Result<()> {
     let nowhere = "service create --detach --no-resolve-image --name gpu --constraint node.labels.gpu==yes shoal/idle:1";
     for (command, code, words) in [
@@ -153,7 +157,7 @@ fn it_explains_itself(cluster: &Cluster) -> Result<()> {
     cluster.ok("service rm gpu").map(drop)
 }
 
-/// To the second image, in batches; the leader dies in the middle and the update goes on.
+/// Kills the leader during a rolling update to the second image. The update must complete.
 fn it_is_updated_while_the_leader_dies(cluster: &Cluster) -> Result<()> {
     let db = cluster.wait_running("job_db", 1, SOON)?;
     cluster
@@ -164,7 +168,7 @@ fn it_is_updated_while_the_leader_dies(cluster: &Cluster) -> Result<()> {
     let leader = cluster.leader()?;
     cluster.bed.host(leader).kill("shoal-manager", "KILL")?;
     versions(cluster, "shoal/web:2", 3)?;
-    // Only what was watched for its monitor time is a way back.
+    // A revision becomes a rollback target only after its monitor period has passed.
     wait_for("the update to be completed", SOON, || {
         let inspect = "service inspect job_web";
         let said = cluster.ok(inspect).map_err(|e| e.to_string())?;
@@ -181,7 +185,8 @@ fn it_is_updated_while_the_leader_dies(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The third image fails its health check: back to the previous one, exit code 3.
+/// The third image fails its health check, so the deploy rolls back to the previous image and exits with
+/// code 3.
 fn a_bad_image_is_rolled_back_by_itself(cluster: &Cluster) -> Result<()> {
     let previous = cluster.wait_running("job_web", 3, SOON)?.remove(0).image;
     let out = cluster.bed.host(1).exec_within(SOON, &deploy(3))?;
@@ -189,7 +194,7 @@ fn a_bad_image_is_rolled_back_by_itself(cluster: &Cluster) -> Result<()> {
     versions(cluster, &previous, 3)
 }
 
-/// `web` is replaced on the others; `db` waits for its volume and finds it again.
+/// `web` is rescheduled on the other workers. `db` waits for the node with its volume, and keeps its data.
 fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     let image = scale_to_six(cluster)?;
     cluster.bed.host(4).unplug()?;
@@ -209,7 +214,7 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
     cluster.bed.host(4).plug()?;
     cluster.wait_ready(6)?;
     versions(cluster, &image, 6)?;
-    // What ran while the node was away is ended: a container that is listed may be gone a moment later.
+    // Retry, because the returning node stops its old containers and a listed one may disappear.
     wait_for("db to find its volume again", SOON, || {
         let back = cluster.running("job_db");
         let [db] = &back[..] else {
@@ -223,7 +228,7 @@ fn a_worker_is_lost_and_comes_back(cluster: &Cluster) -> Result<()> {
 
 fn drain_h5(cluster: &Cluster) -> Result<()> {
     cluster.ok("node update --wait --availability drain h5")?;
-    // The command ends when the host is free of tasks, not before.
+    // The command returns only after the host has no tasks left.
     let left = "docker ps -q --filter label=io.shoal.cluster | wc -l";
     assert_eq!(
         cluster.bed.host(5).sh(left)?,

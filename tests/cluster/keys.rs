@@ -1,4 +1,4 @@
-//! What guards a cluster and what saves it, on real hosts: a new root, locked managers, one manager that goes on alone.
+//! Root CA rotation, autolock, and recovery from quorum loss with a single manager, on real hosts.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use shoal_tests::cluster::{Cluster, ids};
 const SOON: Duration = Duration::from_secs(90);
 const CREATE: &str = "service create --no-resolve-image --stop-grace-period 1s";
 
-/// Three managers, of which so many run tasks.
+/// Forms a cluster of three managers. The first `agents` hosts also run an agent.
 fn cluster(agents: usize) -> Result<Cluster> {
     let bed = Bed::new(3)?;
     image::load(&bed.hosts()[..agents])?;
@@ -41,7 +41,7 @@ fn unlock(key: &str) -> String {
     format!("echo {key} | shoal-manager unlock")
 }
 
-/// Until the key of the manager's certificate is under lock (`!`) or is not.
+/// Waits until the manager's plaintext private key file is gone (`not` is `"!"`) or exists (`not` is empty).
 fn wait_key_file(host: &Host, not: &str) -> Result<()> {
     let asked = format!("test {not} -e /var/lib/shoal/identity/manager.key");
     host.wait_sh("the manager's key to move", SOON, &asked).map(drop)
@@ -141,7 +141,7 @@ fn a_locked_manager_waits_for_its_key_and_its_agent_does_not() -> Result<()> {
     second.wait_sh("the new key to be taken", SOON, &rotated)?;
     second.sh(&join)?;
     assert_eq!(cluster.list("node ls")?.len(), 3, "one host is one node");
-    // A renewal does not bring the key out.
+    // Renewing the certificate must not write the key in plaintext.
     cluster.ok("cluster ca --rotate --force")?;
     restart(second, "locked")?;
     wait_key_file(second, "!")?;
@@ -190,7 +190,7 @@ fn one_manager_goes_on_alone_and_what_it_never_heard_of_runs_until_it_is_purged(
     first.sh(stray)?;
     cluster.ok("cluster purge --force")?;
     first.wait_sh("the stray to go", SOON, &format!("! {stray} && ! {told}"))?;
-    // One that was given up comes back, hears so, and may manage again.
+    // A manager that the recovery removed restarts, learns of its removal, and can be promoted again.
     second.sh("systemctl start shoal-manager")?;
     wait_state(second, "locked")?;
     second.sh(&unlock(&key))?;

@@ -1,4 +1,9 @@
-//! Tests of the packaged programs on beds of Debian hosts with real systemd and real Docker Engines. They need root.
+//! Cluster tests. They run the packaged binaries on a test bed: Debian hosts in Linux namespaces, with real
+//! systemd and real Docker Engines. They need root.
+//!
+//! A plain `#[test]` creates its own bed. The tests listed in a `scenarios!` invocation share one cluster and
+//! run in the listed order, but each must also pass alone. `tests/README.md` describes the bed and how to run
+//! the tests.
 
 mod addresses;
 mod applications;

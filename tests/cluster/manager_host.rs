@@ -1,4 +1,5 @@
-//! The manager on a systemd host: data directories on their own file systems, the unit's sandbox and the journal.
+//! The manager on a systemd host: data directories on separate file systems, the unit's sandbox, and journal
+//! logging.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use shoal_tests::cluster::{Cluster, PORT};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Mounts a file system with a `lost+found` on each data directory. The mount points nest.
+/// Mounts a file system with a `lost+found` on each data directory. Some of the mount points are nested.
 const MOUNT_DATA_DIRS: &str = "for dir in identity agent agent/configs manager manager/snapshots; do \
      mount --mkdir -t tmpfs -o mode=755 tmpfs /var/lib/shoal/$dir && mkdir /var/lib/shoal/$dir/lost+found || exit; done";
 
@@ -53,7 +54,7 @@ fn the_sandboxed_manager_uses_the_data_directory_from_its_environment_file() -> 
         )?;
     }
     package::install(host, "")?.ok()?;
-    // The threshold is in tenths, and the command fails above it.
+    // The threshold is an exposure score in tenths. The command fails if the unit exceeds it.
     host.sh("systemd-analyze security --threshold=39 shoal-manager.service")?;
     let pid = host.unit_pid("shoal-manager")?;
     let write = host.exec(&format!("touch /proc/{pid}/root/etc/written"))?;
@@ -83,7 +84,8 @@ fn the_journal_filters_the_logs_of_both_daemons_by_priority() -> Result<()> {
     let host = bed.host(1);
     package::install(host, "")?.ok()?;
     for daemon in ["manager", "agent"] {
-        // The daemon logs information while it waits, and an error when it restarts with an unusable directory.
+        // The daemon logs at info level while it waits to join, and logs an error when it restarts with an
+        // unusable data directory.
         let journal = format!("journalctl -o cat -t shoal-{daemon}");
         host.wait_sh(
             "an info line",

@@ -1,4 +1,5 @@
-//! Identity and membership: who may join what, and what is said to who may not.
+//! Node identity and membership: join tokens, removal, leaving, cloned hosts, promotion and demotion, and the
+//! error message for each rejected join.
 
 use std::time::{Duration, Instant};
 
@@ -103,7 +104,7 @@ fn join_with(cluster: &Cluster, host: &Host, daemon: &str, token: &str) -> Resul
     host.exec(&format!("{daemon} join {address}:{PORT} --token {token}"))
 }
 
-/// Waits until a host's agent was refused and ended; answers its last words.
+/// Waits until the host's agent has been rejected and has exited. Returns the tail of its log.
 fn refused(host: &Host) -> Result<String> {
     host.wait_sh(
         "its return to be refused",
@@ -126,7 +127,7 @@ fn a_removed_node_leaves_nothing_and_its_return_is_refused() -> Result<()> {
         "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)\" ]",
     )?;
     assert_eq!(cluster.list("node ls")?.len(), 2);
-    // Its unit does not start it over and over: it says so once, and waits or stays down.
+    // systemd must not restart a removed agent in a loop.
     let state = "systemctl show -p NRestarts --value shoal-agent";
     let restarts = third.sh(state)?;
     cluster.bed.host(2).unplug()?;
@@ -159,7 +160,7 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
     second.sh("docker network ls -q -f label=io.shoal.cluster | grep -q .")?;
     second.wait_sh("a copy of its disk", SOON, COPY)?;
     cluster.ok("node rm h2")?;
-    // By the time the command returns, its tasks run elsewhere.
+    // When the command returns, the node's tasks already run on another node.
     assert!(
         cluster
             .wait_running("web", 2, SOON)?
@@ -170,7 +171,7 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
                    label=io.shoal.cluster)\" ] && [ -z \"$(find /run/shoal/secrets -type f)\" ]";
     second.wait_sh("containers, networks and secrets to go", SOON, nothing)?;
     second.wait_sh("its daemon to end", SOON, "! systemctl is-active shoal-agent")?;
-    // A backup of the disk does not bring it back.
+    // Restoring a backup of the disk does not restore the membership.
     second
         .sh("rm -rf /var/lib/shoal/* && cp -a /root/kept/. /var/lib/shoal/ && systemctl start shoal-agent")?;
     let log = refused(second)?;
@@ -179,7 +180,7 @@ fn a_removal_drains_first_and_revokes_at_once() -> Result<()> {
         "{log}"
     );
     assert_eq!(cluster.list("node ls")?.len(), 1);
-    // With a token it is a new node.
+    // With a token, the host joins as a new node.
     second.sh("systemctl start shoal-agent")?;
     second.wait_sh("the agent to wait", SOON, "shoal-agent status | grep -q waiting")?;
     second.sh(&join(&cluster, "worker")?)?;
@@ -210,7 +211,8 @@ fn a_node_that_leaves_takes_its_tasks_along_and_may_come_again() -> Result<()> {
     a_node_leaves_by_force(&cluster)
 }
 
-/// Its managers cannot be reached, and its Engine is dead: it leaves all the same, and says what stays.
+/// `leave --force` works while the managers are unreachable and the Engine is dead, and reports the objects
+/// that it could not remove.
 fn a_node_leaves_by_force(cluster: &Cluster) -> Result<()> {
     let second = cluster.bed.host(2);
     second.wait_sh("a copy of its disk", SOON, COPY)?;
@@ -237,7 +239,7 @@ fn a_node_leaves_by_force(cluster: &Cluster) -> Result<()> {
         "secrets stay of a cluster that was left"
     );
     second.wait_sh("the agent to wait", SOON, "shoal-agent status | grep -q waiting")?;
-    // The commands it names do what it says.
+    // The printed cleanup commands must work.
     second.engine_start()?;
     for command in out.stderr.split('`').filter(|part| part.starts_with("docker ")) {
         second.sh(command)?;
@@ -246,7 +248,7 @@ fn a_node_leaves_by_force(cluster: &Cluster) -> Result<()> {
     let out = second.exec("shoal-agent leave --force")?;
     let words = "belongs to no cluster";
     assert!(!out.success() && out.text().contains(words), "{}", out.text());
-    // The managers end the membership, too: a backup of the disk does not bring it back.
+    // Once the managers have removed the node too, a backup of the disk does not restore the membership.
     cluster.wait_ready(1)?;
     for node in cluster.list("node ls --filter name=h2")? {
         cluster.ok(&format!(
@@ -262,15 +264,16 @@ fn a_node_leaves_by_force(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Once more when a file is replaced meanwhile: the agent goes on writing its state.
+/// Copies the data directory. Callers retry it, because the running agent may replace a file during the copy.
 const COPY: &str = "rm -rf /root/kept && cp -a /var/lib/shoal /root/kept";
 
-/// No container, no network, no secret of a cluster, and nothing of ours in the kernel.
+/// Succeeds if the host has none of the cluster's containers, networks, secrets, routing rules or nftables
+/// objects.
 const NOTHING_LEFT: &str = "[ -z \"$(docker ps -aq -f label=io.shoal.cluster)$(docker network ls -q -f \
                             label=io.shoal.cluster)$(find /run/shoal/secrets -type f)\" ] && ! { ip -4 rule; \
                             ip -6 rule; } | grep 'proto 171' && ! nft list ruleset | grep -i shoal";
 
-/// The command that joins a host's agent or manager to the cluster.
+/// Returns the command that joins a host's agent or manager to the cluster.
 fn join(cluster: &Cluster, role: &str) -> Result<String> {
     let token = cluster.ok(&format!("cluster join-token {role} --quiet"))?;
     let daemon = if role == "worker" {
@@ -307,7 +310,7 @@ fn a_manager_that_is_not_reached_is_named_with_the_reason() -> Result<()> {
         assert_eq!(out.code, Some(1), "{}", out.text());
         assert!(out.stderr.contains(words), "{words}: {}", out.text());
     }
-    // Whoever is turned away is in the manager's log, with address and cause.
+    // The manager logs a rejected connection with its source address and the cause.
     second.sh(&format!(
         "printf 'GET / HTTP/1.1\\r\\n\\r\\n' | busybox nc -w 2 {} {PORT} || true",
         first.address()
@@ -382,9 +385,9 @@ fn a_copied_identity_is_refused_with_both_places_named() -> Result<()> {
     let log = "journalctl --merge -u shoal-agent -o cat";
     let both = format!("{log} | grep {} | grep -q {}", first.address(), second.address());
     second.wait_sh("the refusal to name both places", SOON, &both)?;
-    // The first one is not disturbed.
+    // The original node is unaffected.
     cluster.wait_ready(1)?;
-    // On a machine with an id of its own, the copy does not even ask.
+    // With a different machine id, the agent rejects the copied identity before it contacts a manager.
     second.sh("systemctl stop shoal-agent && echo 0123456789abcdef0123456789abcdef >/etc/machine-id")?;
     second.sh("systemctl start shoal-agent || true")?;
     second.wait_sh(
@@ -398,7 +401,8 @@ fn a_copied_identity_is_refused_with_both_places_named() -> Result<()> {
 #[test]
 fn a_worker_is_promoted_and_demoted_where_a_manager_waits() -> Result<()> {
     let cluster = Cluster::new(3, 1)?;
-    // A manager on a busy host may miss the agent's look; the next one comes ten seconds later.
+    // Retry, because on a busy host the agent's probe for a waiting manager can fail. The next probe is ten
+    // seconds later.
     let promote = "shoal node promote h2 h3";
     let first = cluster.bed.host(1);
     first.wait_sh("a promotion", 3 * SOON, promote)?;
@@ -412,7 +416,7 @@ fn a_worker_is_promoted_and_demoted_where_a_manager_waits() -> Result<()> {
             .map_or(0, |all| all.iter().filter(|m| m["Voter"] == true).count());
         if voters == 3 { Ok(()) } else { Err(text) }
     })?;
-    // The session of the first agent began when there was one manager.
+    // The first agent must learn of the new managers, although its session began when there was only one.
     let newest = cluster.bed.host(3).address();
     let kept = format!("grep -qF {newest}: /var/lib/shoal/identity/cluster.json");
     first.wait_sh("the first host to know of the others", SOON, &kept)?;
@@ -422,7 +426,8 @@ fn a_worker_is_promoted_and_demoted_where_a_manager_waits() -> Result<()> {
         SOON,
         "shoal-manager status | grep -q waiting",
     )?;
-    // What a host has to offer is told when its session begins, and then from time to time.
+    // The agent reports whether a manager is waiting when its session begins, and then periodically. Restart
+    // it to force a report.
     let third = cluster.bed.host(3);
     third.sh("systemctl stop shoal-manager shoal-agent")?;
     third.sh("systemctl start shoal-agent")?;

@@ -1,6 +1,9 @@
-//! Published ports on real hosts: services on several networks in both orders of their names, on internal ones among
-//! others and alone, beside a container started by hand, on addresses of a node alone, and in an update that changes the
-//! networks. Every node answers, and tasks see who asked.
+//! The routing mesh on real hosts. Every node must serve each published port, and tasks must see the client's
+//! address.
+//!
+//! The cases are services on several networks in either order, internal networks, a standalone container on
+//! the same network, ports bound to one host address, port ranges, `prefer=local`, and an update that changes
+//! a service's networks.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -10,14 +13,16 @@ use shoal_tests::bed::{Bed, Host, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
-/// A host that is no node: a client from outside, and somebody to be called there.
+/// A host outside the cluster, used as an external client and server.
 const OUTSIDE: usize = 4;
-/// Questions from one client to one entry. A task is chosen by chance: of two, one is left out of a dozen in one of two
-/// thousand cases, and there are many; of two dozen it is in one of eight millions.
+/// Requests from one client to one node. Each picks one of two tasks at random. The chance of missing a task
+/// is 1 in 8 million with 24 requests. With 12 it would be 1 in 2,000, which is too high for this many
+/// checks.
 const ASKED: usize = 24;
-/// How long an answer may take on a machine that all hosts and clients share, milliseconds.
+/// Request timeout in milliseconds. It is generous because all hosts and clients share one machine.
 const WAIT_MS: u32 = 6_000;
-/// Name, networks in the order of the command, published port. `aa` and `bb` are internal.
+/// Each service's name, networks in command-line order, and published port. `aa` and `bb` are internal
+/// networks.
 const SERVICES: [(&str, [&str; 2], u16); 4] = [
     ("forth", ["alpha", "omega"], 9001),
     ("back", ["omega", "alpha"], 9002),
@@ -25,13 +30,13 @@ const SERVICES: [(&str, [&str; 2], u16); 4] = [
     ("hidden", ["bb", "aa"], 9004),
 ];
 
-/// The containers' names in answers of `shoal/traffic`.
+/// Returns the names of the containers that sent these `shoal/traffic` responses.
 fn names(answers: &str) -> BTreeSet<&str> {
     let lines = answers.lines().filter(|line| line.contains(" version "));
     lines.filter_map(|line| line.split(' ').next()).collect()
 }
 
-/// Asks from a host, every time over a connection of its own.
+/// Sends requests from a host, each on a new connection, and returns the output.
 fn ask(host: &Host, way: &str, at: &str) -> Result<String> {
     let traffic = image::traffic()?;
     host.sh(&format!(
@@ -40,7 +45,7 @@ fn ask(host: &Host, way: &str, at: &str) -> Result<String> {
     ))
 }
 
-/// Whether a port answers there at all.
+/// Returns whether a single TCP request from `host` gets a response.
 fn answers(host: &Host, at: &str) -> Result<bool> {
     let traffic = image::traffic()?;
     let text = host.sh(&format!(
@@ -58,7 +63,8 @@ fn wait_until(what: &str, holds: impl Fn() -> Result<bool>) -> Result<()> {
     })
 }
 
-/// Waits until an address leads from a host to as many tasks: a node may hear of one a moment after its service has converged.
+/// Waits until requests from `host` reach `tasks` different tasks. A node may learn of a task shortly after
+/// its service has converged.
 fn leads_to(host: &Host, at: &str, tasks: usize) -> Result<()> {
     let traffic = image::traffic()?;
     let ask = format!(
@@ -69,7 +75,7 @@ fn leads_to(host: &Host, at: &str, tasks: usize) -> Result<()> {
     wait_until(&what, || Ok(names(&host.sh(&ask)?).len() == tasks))
 }
 
-/// Waits until every node leads this port to all tasks.
+/// Waits until every node routes `port` to all tasks.
 fn known_everywhere(cluster: &Cluster, port: u16, tasks: usize) -> Result<()> {
     for entry in &cluster.bed.hosts()[..OUTSIDE - 1] {
         leads_to(
@@ -81,14 +87,14 @@ fn known_everywhere(cluster: &Cluster, port: u16, tasks: usize) -> Result<()> {
     Ok(())
 }
 
-/// The id of a container of a service on a host.
+/// Returns the id of one of the service's containers on a host, or an empty string if there is none.
 fn container(host: &Host, service: &str) -> Result<String> {
     host.sh(&format!(
         "docker ps --quiet --filter label=com.docker.swarm.service.name={service} | head -n 1"
     ))
 }
 
-/// A host with a task of the service.
+/// Returns a host that runs a task of the service.
 fn home<'a>(cluster: &'a Cluster, service: &str) -> Result<&'a Host> {
     for host in &cluster.bed.hosts()[..OUTSIDE - 1] {
         if !container(host, service)?.is_empty() {
@@ -144,7 +150,7 @@ shoal_tests::scenarios!(
 );
 
 fn published_ports_find_tasks_whatever_networks_they_are_on(cluster: &Cluster) -> Result<()> {
-    // While all is asked, a container that was started by hand talks to a service on its network.
+    // Throughout the test, a standalone container sends requests to a service on its network.
     let run = cluster.bed.host(2).run_by_hand("alpha")?;
     let mut by_hand = cluster.bed.host(2).spawn(&format!(
         "exec {run} --name lone --volume /tmp/enough:/enough shoal/traffic:1 \
@@ -165,7 +171,7 @@ fn published_ports_find_tasks_whatever_networks_they_are_on(cluster: &Cluster) -
     Ok(())
 }
 
-/// From outside through every node, and on every node by its own address and 127.0.0.1.
+/// Sends requests from outside through every node, and from every node to its own address and to 127.0.0.1.
 fn every_entry_leads_to_all_tasks(cluster: &Cluster, name: &str, port: u16) -> Result<()> {
     let client = cluster.bed.host(OUTSIDE);
     for entry in &cluster.bed.hosts()[..OUTSIDE - 1] {
@@ -187,7 +193,8 @@ fn every_entry_leads_to_all_tasks(cluster: &Cluster, name: &str, port: u16) -> R
     Ok(())
 }
 
-/// The interface that leads published ports to tasks of internal networks leads nothing out.
+/// The interface that delivers published ports to a task on internal networks must not give it outbound
+/// access.
 fn internal_ones_call_nobody_outside(cluster: &Cluster) -> Result<()> {
     let outside = cluster.bed.host(OUTSIDE);
     let traffic = image::traffic()?;
@@ -234,7 +241,7 @@ fn a_way_out_that_was_moved_is_told(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Old tasks answer until the new ones do, though no network has both.
+/// The old tasks keep serving until the new ones do, although they share no network.
 fn an_update_may_change_the_networks(cluster: &Cluster) -> Result<()> {
     create(
         cluster,
@@ -250,7 +257,8 @@ fn an_update_may_change_the_networks(cluster: &Cluster) -> Result<()> {
          >/tmp/moving",
         traffic.display()
     ))?;
-    // The old tasks have answered before they go, and the new ones before the client does.
+    // Wait for responses from the old tasks before the update, and from the new tasks before stopping the
+    // client.
     let answered = |tasks: usize| {
         wait_until(&format!("{tasks} tasks to have answered"), || {
             Ok(names(&client.sh("cat /tmp/moving")?).len() == tasks)
@@ -304,7 +312,7 @@ fn ports_on_an_address_answer_there_alone(cluster: &Cluster) -> Result<()> {
             "{at} was widened to {own}"
         );
     }
-    // An address that comes later is a chosen one at once.
+    // A port bound to an address starts working as soon as a node gets that address.
     let service = "service create --name later --no-resolve-image --publish";
     cluster.ok(&format!(
         "{service} published=9012,target=9000,host_ip=10.99.0.77 shoal/traffic:1"
@@ -318,7 +326,8 @@ fn ports_on_an_address_answer_there_alone(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// As datagrams behind a balancer do: from the same port, to the same task, which answers through the node they came by.
+/// Like UDP behind a load balancer, datagrams from one source port reach the same task through different
+/// nodes. Each response must return through the node that the request entered by.
 fn a_client_goes_on_through_another_node(cluster: &Cluster) -> Result<()> {
     let (outside, traffic) = (cluster.bed.host(OUTSIDE), image::traffic()?);
     cluster.ok(
@@ -340,7 +349,7 @@ fn a_client_goes_on_through_another_node(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// In both modes; one that is taken is named.
+/// Port ranges work in ingress and host mode, and an overlapping range is rejected with the conflicting port.
 fn a_range_is_its_ports(cluster: &Cluster) -> Result<()> {
     let listen = "shoal/traffic:1 traffic serve --tcp 9000 --tcp 9001 --udp 9000 --udp 9001";
     cluster.ok(&format!(
@@ -370,7 +379,8 @@ fn a_range_is_its_ports(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A node with a ready task sends to no other; without, or with one that leaves, to all. Nobody is refused meanwhile.
+/// With `prefer=local`, a node with a ready task routes only to that task. A node that has none, or only a
+/// stopping one, routes to all tasks. No request fails during the switch.
 fn what_is_near_comes_first(cluster: &Cluster) -> Result<()> {
     let near = "--publish published=9300,target=9000,prefer=local";
     create(cluster, "near", &["alpha"], near)?;
@@ -386,7 +396,7 @@ fn what_is_near_comes_first(cluster: &Cluster) -> Result<()> {
         } else {
             1
         };
-        // A node hears of a ready task a moment after the managers.
+        // A node learns of a ready task slightly later than the managers.
         wait_until(&format!("{wanted} behind {}", entry.name()), || {
             Ok(behind(entry)? == wanted)
         })?;

@@ -1,4 +1,4 @@
-//! The monitoring example with Debian's Prometheus and node-exporter.
+//! Runs the monitoring example with Debian's Prometheus and node-exporter.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use shoal_tests::guide;
 
 const SOON: Duration = Duration::from_secs(240);
 
-/// The metrics of 0.1.0 keep their names, although `promtool` objects to some.
+/// Prefixes of metrics released in 0.1.0. They keep their names, although `promtool` warns about some.
 const RELEASED: &str = "shoal_connections_turned_away|shoal_agent_";
 
 #[test]

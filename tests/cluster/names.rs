@@ -1,5 +1,5 @@
-//! Names on real hosts, asked by real containers: of services, tasks and slots, in a stack, by hand, of the outside world,
-//! behind a firewall, and with a dead agent.
+//! DNS resolution from real containers: service, task and slot names, short names in a stack, and external
+//! names. Also covers standalone containers, a host firewall and a stopped agent.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -9,12 +9,13 @@ use shoal_tests::bed::{Host, Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
-/// What the hosts' resolver says about every name.
+/// The address that the hosts' upstream resolver returns for every name.
 const OUTSIDE: &str = "192.0.2.77";
-/// What a resolver says that only some ask, and where it is on each host.
+/// The resolver for services with `--dns`: the address that it returns for every name, and its listen address
+/// on each host.
 const OWN: (&str, &str) = ("192.0.2.78", "10.98.0.1");
 
-/// Addresses in what busybox's `nslookup` prints for a name.
+/// Parses the IPv4 addresses from the output of busybox's `nslookup`.
 fn addresses(text: &str) -> BTreeSet<Ipv4Addr> {
     let answer = text.split_once("Name:").map_or("", |(_, answer)| answer);
     answer
@@ -23,7 +24,7 @@ fn addresses(text: &str) -> BTreeSet<Ipv4Addr> {
         .collect()
 }
 
-/// Asks for a name in the container of a service on a host.
+/// Runs `nslookup` in the service's container on a host.
 fn ask(host: &Host, service: &str, name: &str) -> Result<String> {
     let filter = format!("label=com.docker.swarm.service.name={service}");
     let container = format!("$(docker ps --quiet --filter {filter} | head -n 1)");
@@ -32,7 +33,7 @@ fn ask(host: &Host, service: &str, name: &str) -> Result<String> {
     ))
 }
 
-/// Asks until what is told fits.
+/// Retries a lookup until its addresses satisfy `fits`.
 fn told_as(
     host: &Host,
     (service, name): (&str, &str),
@@ -46,7 +47,8 @@ fn told_as(
     })
 }
 
-/// Asks until so many addresses of the cluster are told: where a node has not heard of a name yet, the outside answers.
+/// Retries a lookup until it returns `count` cluster addresses. Until a node learns of a name, it forwards
+/// the query upstream.
 fn told(host: &Host, asked: (&str, &str), count: usize) -> Result<BTreeSet<Ipv4Addr>> {
     let outside = outside();
     told_as(host, asked, |found| {
@@ -54,7 +56,7 @@ fn told(host: &Host, asked: (&str, &str), count: usize) -> Result<BTreeSet<Ipv4A
     })
 }
 
-/// Asks until anything is told, which is to be the outside's answer.
+/// Retries a lookup until it returns an address, and asserts that the upstream resolver supplied it.
 fn told_outside(host: &Host, asked: (&str, &str)) -> Result<()> {
     let found = told_as(host, asked, |found| !found.is_empty())?;
     assert_eq!(found, outside(), "{asked:?} on {}", host.name());
@@ -65,7 +67,7 @@ fn outside() -> BTreeSet<Ipv4Addr> {
     BTreeSet::from([OUTSIDE.parse().expect("an address")])
 }
 
-/// Three nodes whose resolver is a program of ours.
+/// Creates three nodes that use the test `resolver` binary as their upstream DNS server.
 fn cluster() -> Result<Cluster> {
     let cluster = Cluster::new(3, 1)?;
     let resolver = std::fs::read(env!("CARGO_BIN_EXE_resolver")).expect("cargo builds the resolver");
@@ -139,7 +141,7 @@ fn names_of_services(host: &Host) -> Result<()> {
     );
     let own = told(host, ("web", "web"), 1)?;
     assert_eq!(own, virtual_ip, "a task's own service");
-    // From another network they are nobody's.
+    // From another network these names are unknown, so the queries are forwarded upstream.
     for name in ["web", "tasks.web", "web.1", "turns"] {
         told_outside(host, ("apart", name))?;
     }
@@ -210,7 +212,7 @@ fn a_container_started_by_hand_asks(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// As ufw drops it: whatever the node did not ask for itself.
+/// A firewall like ufw's default: it drops all incoming traffic except loopback and replies.
 const WALL: &str = "iptables-nft -A INPUT -i lo -j ACCEPT && \
      iptables-nft -A INPUT -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT && \
      iptables-nft -P INPUT DROP && iptables-nft -P FORWARD DROP";

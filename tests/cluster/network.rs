@@ -1,5 +1,5 @@
-//! Containers on three hosts find each other by name, virtual IP and published port, see who calls, and keep apart what
-//! shall be apart; what is broken by hand comes back.
+//! Overlay networking on three hosts: connectivity by name, virtual IP and published port, client address
+//! preservation, isolation between networks, and automatic repair after manual changes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,12 +9,12 @@ use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
 const HOSTS: [usize; 3] = [1, 2, 3];
-/// A host that is no node: a client from outside.
+/// A host outside the cluster, used as the external client.
 const OUTSIDE: usize = 4;
-/// How long an answer may take on a machine that all hosts and clients share, milliseconds.
+/// Request timeout in milliseconds. It is generous because all hosts and clients share one machine.
 const WAIT_MS: u32 = 6_000;
 
-/// Runs a command in the container of a service that runs on this host.
+/// Runs a command in the service's container on `host`.
 fn inside(cluster: &Cluster, host: usize, service: &str, command: &str) -> Result<String> {
     let filter = format!("label=com.docker.swarm.service.name={service}");
     let quoted = command.replace('\'', r"'\''");
@@ -22,7 +22,7 @@ fn inside(cluster: &Cluster, host: usize, service: &str, command: &str) -> Resul
     cluster.bed.host(host).sh(&run)
 }
 
-/// Looks into the container until what it prints fits, and answers that.
+/// Repeats a command in the container until its output satisfies `fits`, and returns that output.
 fn wait_inside(
     cluster: &Cluster,
     (host, service): (usize, &str),
@@ -36,13 +36,13 @@ fn wait_inside(
     })
 }
 
-/// The containers' names in answers of `shoal/traffic`.
+/// Returns the names of the containers that sent these `shoal/traffic` responses.
 fn names(answers: &str) -> BTreeSet<&str> {
     let lines = answers.lines().filter(|line| line.contains(" version "));
     lines.filter_map(|line| line.split(' ').next()).collect()
 }
 
-/// Addresses in what busybox's `nslookup` prints for a name.
+/// Parses the IPv4 addresses from the output of busybox's `nslookup`.
 fn addresses(text: &str) -> BTreeSet<String> {
     let answer = text.split_once("Name:").map_or("", |(_, answer)| answer);
     let words = answer.split_whitespace();
@@ -104,9 +104,9 @@ fn names_resolve(cluster: &Cluster) -> Result<()> {
 
 fn every_task_is_reached(cluster: &Cluster) -> Result<()> {
     for (host, way) in HOSTS.into_iter().flat_map(|host| [(host, "tcp"), (host, "udp")]) {
-        // From the clients, and from a task to its own service.
+        // Send from another service, and from a task to its own service.
         for from in ["ask", "web"] {
-            // A node may hear of a task a moment after its service has converged.
+            // A node may learn of a task shortly after its service has converged.
             let all = "traffic ask --tcp web:9000 --count 30 --fresh yes --wait 700 || true";
             wait_inside(cluster, (host, from), all, |text| names(text).len() == 3)?;
             let command = format!("traffic ask --{way} web:9000 --count 60 --fresh yes --wait {WAIT_MS}");
@@ -138,7 +138,8 @@ fn networks_are_apart(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Labels and subnet, and beside them a gateway and a range of each node's own. Nobody has the address that was set aside.
+/// Each Engine gets the network's labels and subnet, with a gateway and an IP range specific to its node. No
+/// task gets the address reserved with `--gateway`.
 fn what_was_asked_of_a_network_reaches_each_engine(cluster: &Cluster) -> Result<()> {
     let show = "docker network inspect back --format '{{.Labels.colour}} {{range .IPAM.Config}}{{.Subnet}} {{.Gateway}} \
                 {{.IPRange}}{{end}}{{range .Containers}} {{.IPv4Address}}{{end}}'";
@@ -161,8 +162,8 @@ fn what_was_asked_of_a_network_reaches_each_engine(cluster: &Cluster) -> Result<
     Ok(())
 }
 
-/// Waits until an address leads from a host to all tasks of `web`: a node may hear of one a moment after its service has
-/// converged.
+/// Waits until requests from `host` reach all tasks of `web`. A node may learn of a task shortly after its
+/// service has converged.
 fn leads_to_all(host: &Host, at: &str) -> Result<()> {
     let traffic = image::traffic()?;
     let ask = format!(
@@ -180,7 +181,8 @@ fn leads_to_all(host: &Host, at: &str) -> Result<()> {
     })
 }
 
-/// Every host answers on its address and on 127.0.0.1, all tasks answer, and they see who asked.
+/// Every node serves the published port on its address and on 127.0.0.1, all tasks respond, and they see an
+/// external client's address.
 fn the_mesh_answers_everywhere(cluster: &Cluster) -> Result<()> {
     let traffic = image::traffic()?;
     let traffic = traffic.display();
@@ -222,7 +224,7 @@ fn a_container_started_by_hand_belongs(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Ways in which a host's network is broken by hand.
+/// Commands that break a host's networking.
 const BREAKS: [&str; 6] = [
     "nft flush ruleset",
     "nft delete table ip shoal",
@@ -236,7 +238,7 @@ fn what_is_broken_comes_back(cluster: &Cluster) -> Result<()> {
     let host = cluster.bed.host(1);
     for how in BREAKS {
         host.sh(how)?;
-        // A look at what is broken takes a quarter of a minute, and one at a busy machine may find an answer late.
+        // Detecting the damage can take 15 s, and on a busy machine a check can fail on a late response.
         wait_for(&format!("traffic after `{how}`"), 2 * SOON, || {
             all_answer(cluster, host)
         })?;
@@ -260,10 +262,10 @@ fn all_answer(cluster: &Cluster, host: &Host) -> std::result::Result<(), String>
     Err(format!("{text}\n{outside}"))
 }
 
-/// Who holds a connection to a task that goes is told, and waits for no answer that never comes: by virtual IP and from
-/// outside.
+/// A client with an open connection to a removed task sees the connection fail instead of hanging. Covers the
+/// virtual IP and the published port.
 fn clients_of_removed_tasks_see_the_end(cluster: &Cluster) -> Result<()> {
-    // Longer than anybody waits here.
+    // The client's timeout is longer than the test's, so a reported loss cannot be a timeout.
     let hold = "--pause 50 --wait 600000 --count 4000 >/tmp/held";
     let filter = "label=com.docker.swarm.service.name=ask";
     let inside = format!(

@@ -1,4 +1,5 @@
-//! One host, one manager, one agent: from `init` to a service that answers, and what a restart must not change.
+//! A single host with one manager and one agent: from `init` to a running service, and the state that must
+//! survive restarts.
 
 use std::time::Duration;
 

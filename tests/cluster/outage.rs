@@ -1,4 +1,4 @@
-//! What commands report in an outage, and whether the remedies that they print work.
+//! Checks the output of commands during an outage, and that the remedies they print work.
 
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ fn tasks_on_a_dead_node_do_not_count_and_do_not_block_a_deploy() -> Result<()> {
         let commands = manager.sh(&format!(
             "shoal why {service} | awk '/^  [0-9]/ {{ on = /{remedy}/ }} on && /^ +shoal /'"
         ))?;
-        // Each command finds the cluster settled after the one before, as when an operator types them.
+        // Pause between the commands so that the cluster settles, as it would when an operator types them.
         manager.sh(&format!(
             "set -e; cd /root\n{}",
             commands.replace('\n', "; sleep 3\n")
@@ -221,7 +221,7 @@ fn a_manager_at_a_new_address_is_repaired_by_the_printed_command(cluster: &Clust
 
 fn a_node_with_a_volume_is_retired_as_advised_and_joins_again(cluster: &Cluster) -> Result<()> {
     let (manager, retired) = (cluster.bed.host(1), cluster.bed.host(3));
-    // The workstation may talk to a manager that it demotes.
+    // A client may demote the manager that it is connected to.
     let token = cluster.ok("cluster join-token operator --quiet")?;
     let context = format!(
         "shoal context create c --manager {} --token {token}",

@@ -1,4 +1,5 @@
-//! The installer's checks: an unsupported host gets one line with the problem and the remedy, and nothing is changed.
+//! The installer's preflight checks. On an unsupported host it prints one line with the problem and the
+//! remedy, and changes nothing.
 
 use std::time::Duration;
 
@@ -6,21 +7,21 @@ use shoal_tests::bed::{Bed, Engine, Host, Result, image, package};
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// Adds a script that comes first on the host's `PATH`.
+/// Installs a script that takes precedence on the host's `PATH`.
 pub(crate) fn put_program(host: &Host, name: &str, script: &str) -> Result<()> {
     let path = format!("/usr/local/sbin/{name}");
     host.put(&path, script)?;
     host.sh(&format!("chmod 755 {path}")).map(drop)
 }
 
-/// One host that passes the checks, with the package unpacked.
+/// Creates one host that passes the checks, with the package unpacked.
 fn supported_host() -> Result<Bed> {
     let bed = Bed::new(1)?;
     package::install(bed.host(1), "--check")?.ok()?;
     Ok(bed)
 }
 
-/// Runs the installer and expects one refusal that contains `message`.
+/// Runs the installer and asserts that it fails with exactly one error, which contains `message`.
 fn refused(host: &Host, message: &str) -> Result<()> {
     let out = host.exec("shoal-package/install.sh")?;
     assert_eq!(out.code, Some(1), "{message}: {}", out.text());
@@ -38,7 +39,7 @@ fn refused(host: &Host, message: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Runs the checks and expects them to pass with a warning that contains `message`.
+/// Runs the checks and asserts that they pass with a warning that contains `message`.
 fn warned(host: &Host, message: &str) -> Result<()> {
     let out = host.exec("shoal-package/install.sh --check")?;
     assert_eq!(out.code, Some(0), "{message}: {}", out.text());
@@ -65,7 +66,7 @@ fn an_unusable_engine_is_refused() -> Result<()> {
         put_program(host, "docker", &cli)?;
         refused(host, message)?;
     }
-    // A snap's programs are links to /usr/bin/snap.
+    // A snap's commands are symlinks to `/usr/bin/snap`.
     host.sh("mv /usr/local/sbin/docker /usr/bin/snap && ln -s /usr/bin/snap /usr/local/sbin/docker")?;
     refused(host, "is a snap")?;
     host.sh("rm /usr/local/sbin/docker /usr/bin/docker /usr/sbin/dockerd")?;

@@ -1,4 +1,4 @@
-//! What a pipeline sees when it releases: tags that move, releases that crash, and waits that attach later.
+//! Releases as a CI pipeline sees them: moved tags, crashing releases, and `wait` after a detached deploy.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ fn a_healthy_cluster_logs_no_warning_and_invents_no_event(cluster: &Cluster) -> 
     Ok(())
 }
 
-/// Pushes a new content as `app:latest`, and leaves no copy on the host.
+/// Builds and pushes a new image as `app:latest`, then removes the host's copy.
 fn push(cluster: &Cluster, registry: &Registry, version: u32) -> Result<String> {
     let image = format!("{}/app:latest", registry.address());
     cluster.bed.host(1).sh(&format!(

@@ -1,7 +1,8 @@
-//! Restores of a cluster that changed after its backup. `applications.rs` follows the guide's disaster recovery.
+//! Restores a cluster that changed after its backup. `applications.rs` covers the guide's disaster recovery
+//! procedure.
 //!
-//! The lost cluster has its manager on h1 and a worker on h2. After the backup, h3 joins, services change and the CA is
-//! rotated. Each scenario restores the same file again, on h4.
+//! The lost cluster has its manager on h1 and a worker on h2. After the backup, h3 joins, services change and
+//! the CA is rotated. Each scenario restores the same backup file on h4.
 
 use std::time::Duration;
 
@@ -77,7 +78,7 @@ fn lost_cluster() -> Result<Lost> {
 }
 
 impl Lost {
-    /// The host for the restore, with a manager that belongs to no cluster.
+    /// Returns the host to restore on, after making its manager leave any previous cluster.
     fn spare(&self) -> Result<&Host> {
         let spare = self.cluster.bed.host(4);
         spare.sh("shoal-manager status | grep -q waiting || shoal-manager leave --force")?;
@@ -121,7 +122,7 @@ fn bad_input_changes_nothing(lost: &Lost) -> Result<()> {
     let spare = lost.spare()?;
     spare.sh("echo wrong >wrong; head -c -20 cluster.age >truncated.age
          cp cluster.age altered.age; printf xxxx | dd of=altered.age bs=1 seek=900 conv=notrunc")?;
-    // The daemon has its own mount namespace, so it is restarted to see the small disk.
+    // The daemon has its own mount namespace, so it needs a restart to see the small disk.
     let small_disk =
         "mount -t tmpfs -o size=1m tmpfs /var/lib/shoal/manager && systemctl restart shoal-manager";
     let usual_disk =
@@ -188,7 +189,7 @@ fn agents_keep_their_containers_and_the_differences_are_listed(lost: &Lost) -> R
 
 fn a_second_restore_of_the_same_file_takes_over(lost: &Lost) -> Result<()> {
     lost.restore()?;
-    // The first restored cluster gets ahead of the backup, as it would in real use.
+    // Advance the first restored cluster beyond the backup, as real use would.
     lost.cluster
         .bed
         .host(4)

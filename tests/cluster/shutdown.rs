@@ -1,4 +1,5 @@
-//! Host shutdown under systemd: tasks leave traffic and stop with their own hooks, signal and grace period.
+//! Host shutdown under systemd. Tasks are removed from load balancing, and then stop with their own hooks,
+//! signal and grace period.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use shoal_tests::cluster::Cluster;
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Logs its start, its hook and its signals to the host. It ignores SIGTERM, and its policy allows no restart.
+/// A service that logs its start, its `pre_stop` hook and its signals to a file on the host. It ignores
+/// SIGTERM, and its restart condition is `none`.
 const RECORDER: &str = r#"
 services:
   recorder:
@@ -26,7 +28,7 @@ services:
     deploy: {restart_policy: {condition: none}}
 "#;
 
-/// A single host that runs the manager and [`RECORDER`], which takes `stop_seconds` to stop.
+/// Creates a single-host cluster that runs [`RECORDER`], which takes `stop_seconds` to stop.
 fn cluster_with_recorder(stop_seconds: u32) -> Result<Cluster> {
     let cluster = Cluster::new(1, 1)?;
     let host = cluster.bed.host(1);
@@ -77,7 +79,8 @@ fn without_a_manager_a_task_survives_an_agent_stop_and_is_stopped_by_a_reboot() 
 fn a_node_that_shuts_down_is_down_and_out_of_traffic_before_its_task_stops() -> Result<()> {
     let cluster = Cluster::new(2, 1)?;
     let (manager, worker) = (cluster.bed.host(1), cluster.bed.host(2));
-    // The hook holds the shutdown until the test creates the file. Meanwhile the task serves and the agent sends heartbeats.
+    // The hook blocks the shutdown until the test creates the file. Meanwhile the task keeps serving and the
+    // agent keeps sending heartbeats.
     let compose = "
 services:
   web:
@@ -108,7 +111,7 @@ services:
     wait_for_responders("h1")?;
     assert_eq!(cluster.running("app_web").len(), 2);
 
-    // The shutdown may end the command before it exits.
+    // Ignore the exit code, because the shutdown may kill the command.
     worker.exec("touch /opt/release")?;
     wait_for_responders("h1\nh2")
 }

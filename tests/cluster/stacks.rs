@@ -1,5 +1,7 @@
-//! The stacks of the usual tutorials, as their readers would write them, on one cluster: deployed, and then looked at from
-//! where a user stands. Their files lie in `stacks/`; canary and colours are those of the guide's page on releases.
+//! Deploys the stacks of common Docker tutorials on one cluster, and checks them from a user's point of view.
+//!
+//! The Compose files are in `stacks/`. The canary and blue-green stacks come from the guide's page on
+//! releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -10,14 +12,15 @@ use shoal_tests::cluster::{Cluster, ids};
 use shoal_tests::guide::{Block, blocks, page};
 
 const SOON: Duration = Duration::from_secs(90);
-/// Requests by which the share of a canary is measured.
+/// Number of requests for measuring the canary's share.
 const REQUESTS: u32 = 1_000;
-/// A quarter of them, and on both sides five times the deviation that chance has (13.7): one run in two million is outside.
+/// A quarter of the requests, plus or minus five standard deviations of 13.7. About one run in two million
+/// falls outside by chance.
 const A_QUARTER: std::ops::RangeInclusive<u32> = 181..=319;
-/// Answers that each client wants to see on each side of a switch.
+/// Responses that each client must receive before and after a blue-green switch.
 const ANSWERS: usize = 30;
 
-/// Copies `stacks/STORY/` to `/root/STORY` on a host.
+/// Copies `stacks/NAME/` to `/root/NAME` on a host.
 pub(crate) fn carry(host: &Host, story: &str) -> Result<()> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("cluster/stacks")
@@ -33,7 +36,7 @@ pub(crate) fn carry(host: &Host, story: &str) -> Result<()> {
     Ok(())
 }
 
-/// Deploys from the story's folder, under its name.
+/// Deploys the stack from its directory, using the directory's name as the stack name.
 fn deploy(cluster: &Cluster, story: &str, options: &str) -> Result<String> {
     let command =
         format!("cd /root/{story} && shoal stack deploy --resolve-image never {options} {story} 2>&1");
@@ -44,7 +47,7 @@ fn deploy(cluster: &Cluster, story: &str, options: &str) -> Result<String> {
         .ok()
 }
 
-/// What a command says in a task, wherever that runs.
+/// Runs a script in a task on any node, and returns its output.
 fn inside(cluster: &Cluster, task: &str, script: &str) -> Result<String> {
     let command = format!("shoal exec {task} sh -c '{script}' 2>&1");
     cluster
@@ -74,7 +77,7 @@ fn cluster() -> Result<Cluster> {
     Cluster::new(3, 1)
 }
 
-/// One file for all, one over it for each place, credentials in `.env`, and a service that only some ask for.
+/// A base file with an override for each environment, credentials in `.env`, and a service behind a profile.
 fn development_and_production(cluster: &Cluster) -> Result<()> {
     carry(cluster.bed.host(1), "shop")?;
     let sees = "echo \"$VERSION $LOG_LEVEL $DATABASE_URL\"";
@@ -119,7 +122,7 @@ fn development_and_production(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm shop").map(drop)
 }
 
-/// Not root, nothing writable but a tmpfs, one capability, and secrets that came from files.
+/// A non-root user, a read-only root file system with a tmpfs, a single capability, and secrets from files.
 fn guarded(cluster: &Cluster) -> Result<()> {
     carry(cluster.bed.host(1), "guarded")?;
     deploy(cluster, "guarded", "")?;
@@ -142,7 +145,8 @@ fn guarded(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm guarded").map(drop)
 }
 
-/// The deployment ends when the hooks have, and says so when one fails; the last words are heard before the end.
+/// The deploy waits for `post_start` hooks and reports a failing one. The output of the `pre_stop` hook
+/// reaches the logs.
 fn hooks(cluster: &Cluster) -> Result<()> {
     carry(cluster.bed.host(1), "hooks")?;
     deploy(cluster, "hooks", "")?;
@@ -172,7 +176,8 @@ fn hooks(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm hooks").map(drop)
 }
 
-/// Each node gets what was built on the first; the same content makes no new tasks, another one does.
+/// An image built on the first node is shipped to every node. Tasks are replaced only if the image has
+/// changed.
 fn homemade(cluster: &Cluster) -> Result<()> {
     carry(cluster.bed.host(1), "homemade")?;
     let running = |greeting: &str| -> Result<_> {
@@ -191,7 +196,7 @@ fn homemade(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm homemade").map(drop)
 }
 
-/// Every task has its address in the answer, takes its part, and is gone from there when it is gone.
+/// DNS returns the address of every task, each task receives requests, and scaling down removes addresses.
 fn scaled_api(cluster: &Cluster) -> Result<()> {
     carry(cluster.bed.host(1), "api")?;
     deploy(cluster, "api", "")?;
@@ -215,7 +220,7 @@ fn scaled_api(cluster: &Cluster) -> Result<()> {
         )?);
     }
     assert_eq!(names.len(), 4, "each address is another task: {names:?}");
-    // By chance one is left out of so many in one run of a billion.
+    // The chance that 80 requests miss a task is about one in a billion.
     let calls = "for i in $(seq 80); do wget -q -O - http://api:8000/; done | sort -u";
     let called: BTreeSet<String> = inside(cluster, "api_client", calls)?
         .lines()
@@ -228,7 +233,7 @@ fn scaled_api(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm api").map(drop)
 }
 
-/// An exporter on each node with its arguments as they were meant, and one Prometheus that finds them all.
+/// Each node runs an exporter with its arguments intact, and a single Prometheus task discovers all of them.
 fn monitoring(cluster: &Cluster) -> Result<()> {
     carry(cluster.bed.host(1), "monitoring")?;
     deploy(cluster, "monitoring", "")?;
@@ -256,7 +261,7 @@ fn monitoring(cluster: &Cluster) -> Result<()> {
         [1],
         "the manager"
     );
-    // As Prometheus does: the name from its configuration, and then each address that it has.
+    // Do as Prometheus does: resolve the name in its configuration, and scrape each address.
     let scrape = "name=$(sed -n \"s/.*names: .\\(.*\\)./\\1/p\" /etc/prometheus/prometheus.yml); \
                   nslookup -type=a $name | sed \"1,/^Name/d\" | sed -n \"s/^Address: //p\" | \
                   while read -r address; do wget -q -O - http://$address:9100/; done | sort -u";
@@ -265,7 +270,7 @@ fn monitoring(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm monitoring").map(drop)
 }
 
-/// The one node that says that it lends a GPU gets the task, and the task gets the GPU.
+/// The task is scheduled on the only node that advertises a GPU, and gets the device.
 fn training(cluster: &Cluster) -> Result<()> {
     let lends = cluster.bed.host(3);
     lends.put("/etc/shoal/resources", "gpu=GPU-1 /dev/null:/dev/nvidia0\n")?;
@@ -287,7 +292,7 @@ fn training(cluster: &Cluster) -> Result<()> {
     cluster.ok("stack rm training").map(drop)
 }
 
-/// Runs a block of the guide as it stands there.
+/// Runs a command block from the guide verbatim.
 fn run(cluster: &Cluster, block: &Block) -> Result<String> {
     let [number] = block.hosts[..] else {
         panic!("a block for one host: {block:?}")
@@ -297,7 +302,7 @@ fn run(cluster: &Cluster, block: &Block) -> Result<String> {
     host.exec_within(Duration::from_secs(180), &command)?.ok()
 }
 
-/// Requests by the versions that answered them, from the task that calls the alias.
+/// Sends requests to the `api` alias from a task, and counts the responses by version.
 fn share(cluster: &Cluster, requests: u32) -> Result<BTreeMap<String, u32>> {
     let ask = format!(
         "seq {requests} | xargs -P 8 -n 1 sh -c \"wget -q -O - http://api:8000/ || echo failed\" | \
@@ -311,7 +316,8 @@ fn share(cluster: &Cluster, requests: u32) -> Result<BTreeMap<String, u32>> {
     Ok(counted.lines().map(count).collect())
 }
 
-/// One task of four is the canary, and gets a quarter of a thousand requests; then it gets all.
+/// One of four tasks is the canary and gets a quarter of the requests. After its promotion, the new version
+/// gets all of them.
 fn canary(cluster: &Cluster) -> Result<()> {
     let page = blocks(&page("releases.md"));
     run(cluster, &page[0])?;
@@ -322,11 +328,13 @@ fn canary(cluster: &Cluster) -> Result<()> {
     assert!(A_QUARTER.contains(&shares["2"]), "{shares:?}");
     run(cluster, &page[1])?;
     assert_eq!(share(cluster, 40)?, BTreeMap::from([("2".to_owned(), 40)]));
-    // The canary that is the first batch of an update: only one that has paused can be resumed.
+    // A canary as the first batch of an update. The block resumes the update, which succeeds only if it has
+    // paused.
     run(cluster, &page[6]).map(drop)
 }
 
-/// Asks until `/tmp/stop` is there, and never again what has failed: a line in `/tmp/colours` for each request.
+/// Starts a client that sends requests, without retries, until `/tmp/stop` exists. It logs each result to
+/// `/tmp/colours`.
 fn client(host: &Host) -> Result<std::process::Child> {
     host.spawn(&format!(
         "rm -f /tmp/colours /tmp/stop; while [ ! -e /tmp/stop ]; do \
@@ -335,7 +343,7 @@ fn client(host: &Host) -> Result<std::process::Child> {
     ))
 }
 
-/// Blue answers everybody, then green, then blue again, and nobody is turned away between.
+/// Traffic switches from blue to green and back, and no request fails.
 fn colours(cluster: &Cluster) -> Result<()> {
     let page = blocks(&page("releases.md"));
     run(cluster, &page[2])?;
@@ -343,7 +351,7 @@ fn colours(cluster: &Cluster) -> Result<()> {
     let mut clients: Vec<_> = hosts.iter().map(client).collect::<Result<_>>()?;
     let behind = [cluster.running("colours_blue"), cluster.running("colours_green")];
     let mut seen = vec![0; hosts.len()];
-    // All that was asked after the deployment is answered by the colour that it names.
+    // After each deploy, the selected colour must serve all requests.
     for (block, colour) in [
         (None, "version 1"),
         (Some(&page[3]), "version 2"),
@@ -372,7 +380,8 @@ fn colours(cluster: &Cluster) -> Result<()> {
     run(cluster, &page[5]).map(drop)
 }
 
-/// Waits for enough answers of a colour in a row, and returns how many lines the client has written.
+/// Waits for enough consecutive responses from one colour. Returns the number of lines that the client has
+/// logged.
 fn answered(host: &Host, since: usize, colour: &str) -> Result<usize> {
     wait_for(&format!("answers with {colour:?}"), SOON, || {
         let all = host.sh("cat /tmp/colours").map_err(|error| error.to_string())?;

@@ -1,5 +1,5 @@
-//! The managers' state on disk: what was acknowledged comes back by log or by snapshot, nothing lies there in the clear, a
-//! full disk costs writes and nothing else, a damaged log is refused.
+//! The managers' state on disk. A lagging manager catches up from the Raft log or a snapshot, secrets are
+//! encrypted at rest, a full disk only blocks writes, and a corrupt log is rejected.
 
 use std::time::Duration;
 
@@ -7,15 +7,17 @@ use shoal_tests::bed::{Bed, Host, Output, Result, image, wait_for};
 use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
-/// Written to a secret, and to no disk.
+/// Content of a secret. It must not appear on any disk.
 const SECRET: &str = "correct-horse-battery-staple-4711";
-/// Written to a registry's password, and to no disk.
+/// A registry password. It must not appear on any disk.
 const PASSWORD: &str = "tr0ub4dor-and-3-wordfish";
-/// More than the log keeps before it is cut by its size (32 MiB): each config has 900 KiB of its own.
+/// Enough configs of 900 KiB each to exceed the 32 MiB at which the Raft log is compacted.
 const LARGE_CONFIGS: usize = 40;
-/// Writing them, snapshots of them, and a manager that is sent one, on a machine and a disk that all hosts share.
+/// Timeout for writing the large configs, snapshotting them or transferring the snapshot. All hosts share one
+/// machine and one disk.
 const LARGE_WITHIN: Duration = Duration::from_secs(300);
-/// The manager's data directory with its reserve of 64 MiB, and what it needs to take that back.
+/// A disk just large enough for the manager's data, its 64 MiB reserve, and the free space that it needs to
+/// recreate the reserve.
 const SMALL_DISK: &str = "mount -t tmpfs -o size=128m,mode=755 tmpfs /var/lib/shoal";
 
 #[test]
@@ -70,7 +72,8 @@ fn any_manager_serves_one_that_was_away_catches_up_and_no_disk_holds_a_secret() 
     no_disk_holds_a_secret(&cluster)
 }
 
-/// Writes, fresh reads, logs and a watch through each manager's own socket; two of the three do not lead.
+/// Sends writes, linearizable reads, log requests and a watch through each manager's local socket. Two of the
+/// three are followers.
 fn any_manager_serves_any_request(cluster: &Cluster) -> Result<()> {
     cluster.ok("service create --name web --mode global --secret password --no-resolve-image shoal/web:1")?;
     cluster.wait_running("web", 3, SOON)?;
@@ -82,7 +85,8 @@ fn any_manager_serves_any_request(cluster: &Cluster) -> Result<()> {
             read.contains(&format!("by-{name}")),
             "{name} does not read what it wrote: {read}"
         );
-        // A creation waits by a watch until the task runs; its container writes what is asked for by its logs.
+        // `service create` uses a watch to wait for the task. The container prints the line that `service
+        // logs` must return.
         let create = format!("shoal service create --name say-{name} --no-resolve-image shoal/web:1");
         host.sh(&format!("{create} sh -c 'echo said-by-{name}; exec web'"))?;
         let said = format!("shoal service logs say-{name} 2>&1 | grep said-by-{name}");
@@ -92,7 +96,7 @@ fn any_manager_serves_any_request(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// One of the manager's own numbers.
+/// Returns the value of the metric `shoal_raft_NAME` of the host's manager.
 fn number(host: &Host, name: &str) -> Result<u64> {
     let look = format!("curl -sf http://127.0.0.1:4601/metrics | sed -n 's/^shoal_raft_{name} //p'");
     let text = host.wait_sh(name, SOON, &format!("n=$({look}); [ -n \"$n\" ] && echo $n"))?;
@@ -111,20 +115,22 @@ fn wait_caught_up(leader: &Host, other: &Host) -> Result<()> {
     })
 }
 
-/// Neither the secret's bytes nor the password's, on the disk of any host, but for what is the Engine's own.
+/// Asserts that neither the secret nor the password is on any host's disk. The Engine's data directory is not
+/// searched.
 fn no_disk_holds_a_secret(cluster: &Cluster) -> Result<()> {
     for host in cluster.bed.hosts() {
         let reader = "docker ps -q -f label=com.docker.swarm.service.name=web";
         let read = host.sh(&format!("docker exec $({reader}) cat /run/secrets/password"))?;
         assert_eq!(read, SECRET, "the task on {} has its secret", host.name());
-        // In memory it is found, so the search would find it on a disk.
+        // Positive control: the search finds the secret on the tmpfs.
         let search = |words: &str, places: &str| {
             let places = format!("find {places} -type f -size -200M -print0");
             host.exec(&format!("{places} | xargs -0 grep -alF {words}"))
                 .map(|out| out.stdout)
         };
         assert_ne!(search(SECRET, "/run/shoal")?, "");
-        // A log and a snapshot are searched; each manager makes its own, in its own time.
+        // The search must cover a log and a snapshot. Each manager takes its snapshot independently, so wait
+        // for it.
         let files = "find /var/lib/shoal/manager -name '*.redb' -o -path '*/snapshots/*'";
         let there = format!("{files} && [ $({files} | wc -l) -ge 2 ]");
         host.wait_sh("a log and a snapshot", LARGE_WITHIN, &there)?;
@@ -167,7 +173,7 @@ fn a_full_disk_costs_writes_alone(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Leaves a megabyte.
+/// Fills the host's disk, leaving 1 MB free.
 fn fill(host: &Host) -> Result<String> {
     let free = "$(df -B1 --output=avail /var/lib/shoal | tail -n 1)";
     host.sh(&format!(
@@ -175,7 +181,8 @@ fn fill(host: &Host) -> Result<String> {
     ))
 }
 
-/// Its reserve is freed, another leads, writes go on through any manager, and what it has is still read there.
+/// The full manager frees its reserve and another becomes the leader. Writes still succeed through any
+/// manager, and the full one still serves stale reads.
 fn on_a_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> {
     let host = cluster.bed.host(full);
     host.wait_sh(
@@ -208,7 +215,8 @@ fn on_a_full_leader(cluster: &Cluster, full: usize, next: usize) -> Result<()> {
         .map(drop)
 }
 
-/// Writes are refused with path and bytes, stale reads are answered; with room again all goes on by itself.
+/// Writes are rejected with the path and the missing bytes, and stale reads still work. The cluster recovers
+/// automatically once space is freed.
 fn on_full_disks_everywhere(cluster: &Cluster, first: usize) -> Result<()> {
     for host in cluster.bed.hosts().iter().filter(|host| host.number() != first) {
         fill(host)?;
@@ -260,7 +268,8 @@ fn is_refused(out: &Output, words: &[&str]) {
     }
 }
 
-/// The manager says so once and stays down; the file is left as it is; the first of the ways out is one.
+/// The manager logs the corruption, exits without a restart loop, and leaves the file unchanged. The first
+/// remedy that it prints works.
 fn a_damaged_log_is_refused_with_the_ways_out(cluster: &Cluster) -> Result<()> {
     let tasks = cluster.wait_running("web", 3, SOON)?;
     cluster.ok("config create before-damage /etc/hostname")?;
@@ -287,7 +296,7 @@ fn a_damaged_log_is_refused_with_the_ways_out(cluster: &Cluster) -> Result<()> {
         "0"
     );
 
-    // Refused while a manager that is well misses two greetings.
+    // Retry, because the demotion is rejected while a healthy manager has missed two liveness probes.
     let demote = format!("shoal node demote {name}");
     leader.wait_sh("the demotion", 2 * SOON, &demote)?;
     damaged.sh("mv /var/lib/shoal/manager /root/damaged; systemctl start shoal-manager")?;

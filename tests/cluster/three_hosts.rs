@@ -1,4 +1,5 @@
-//! Three managers: what was acknowledged is never lost, and what runs is never restarted for a manager's sake.
+//! Failures in a three-node cluster. Acknowledged writes are never lost, and a manager failure never restarts
+//! a task.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use shoal_tests::bed::{Result, wait_for};
 use shoal_tests::cluster::Cluster;
 
 const SOON: Duration = Duration::from_secs(60);
-/// Seconds for which a node is overloaded, unless `SHOAL_BURN_S` is set.
+/// Default duration of the overload test, in seconds. `SHOAL_BURN_S` overrides it.
 const BURN_S: u64 = 30;
 
 #[test]
@@ -40,7 +41,7 @@ fn a_killed_leader_is_followed_and_no_task_notices() -> Result<()> {
     the_job_is_done(&cluster)
 }
 
-/// Five completions, two at once; the second fails once.
+/// Starts a job with five completions and a concurrency of two. The task in slot 2 fails once.
 fn a_job_begins(cluster: &Cluster) -> Result<()> {
     let work =
         "if [ $(hostname) = job-2 ] && mkdir /marks/once; then exit 1; fi; sleep 3; mkdir /marks/$(hostname)";
@@ -54,7 +55,8 @@ fn a_job_begins(cluster: &Cluster) -> Result<()> {
         .map(drop)
 }
 
-/// The same job asked for again is waited for, and runs nothing twice: its work would fail.
+/// Waits for the job by scaling it to its current size, and asserts that no slot ran twice. A second run
+/// would fail at `mkdir`.
 fn the_job_is_done(cluster: &Cluster) -> Result<()> {
     cluster.ok("service scale job=5")?;
     let shown = cluster.ok("service ls")?;
@@ -89,7 +91,7 @@ fn all_hosts_cut_in_the_same_second_come_back_in_any_order() -> Result<()> {
     Ok(())
 }
 
-/// When each node came into the state it is in.
+/// Returns each node's state and the time at which it entered that state.
 fn node_states(cluster: &Cluster) -> Result<Vec<String>> {
     let state = |number: usize| {
         cluster.ok(&format!(
@@ -137,7 +139,8 @@ fn a_shorter_heartbeat_holds_at_once_and_no_node_is_taken_for_lost() -> Result<(
     let cluster = Cluster::new(3, 1)?;
     let states = node_states(&cluster)?;
     let out = cluster.ok("cluster update --dispatcher-heartbeat 300ms --heartbeat-misses 6")?;
-    // Less in all than the period before: a node that was not told would be taken for lost.
+    // The new timeout of 1.8 s is shorter than the old period, so a node that missed the change would be
+    // declared down.
     assert!(
         out.contains("every 300ms; a node is down after 6 missed"),
         "{out}"
@@ -151,7 +154,7 @@ fn a_shorter_heartbeat_holds_at_once_and_no_node_is_taken_for_lost() -> Result<(
             .ok("cluster inspect")?
             .contains("\"HeartbeatPeriod\": 300000000")
     );
-    // Longer than the period before: every node was told since.
+    // Sleep longer than the old period, so that every node has received the new one.
     cluster.bed.host(1).sh("sleep 3")?;
     assert_eq!(node_states(&cluster)?, states);
     cluster.bed.host(3).power_off()?;
@@ -195,7 +198,7 @@ fn a_lost_host_is_replaced_and_its_return_leaves_no_duplicate() -> Result<()> {
     cluster.ok("service create --name web --replicas 3 --no-resolve-image shoal/web:1")?;
     cluster.wait_running("web", 3, SOON)?;
     cluster.bed.host(3).unplug()?;
-    // Four: three of the two hosts that are left, and the one that still runs on the host nobody reaches.
+    // Expect four containers: three on the remaining hosts, and one that still runs on the unplugged host.
     let during = cluster.wait_running("web", 4, SOON)?;
     assert_eq!(during.iter().filter(|one| one.host != 3).count(), 3);
     let listed = cluster.ok("node ps h3")?;
@@ -206,15 +209,15 @@ fn a_lost_host_is_replaced_and_its_return_leaves_no_duplicate() -> Result<()> {
     Ok(())
 }
 
-/// A leader without a cable answers nothing and refuses nothing: connections to it end only when they are given up, ten
-/// seconds later. Who waits for its answer must learn before that that another one leads.
+/// An unplugged leader neither responds nor resets connections, so they only time out after ten seconds. A
+/// pending write must be retried at the new leader before that.
 #[test]
 fn a_write_on_its_way_to_a_leader_that_vanished_goes_to_the_next() -> Result<()> {
     const BEFORE_CONNECTIONS_ARE_GIVEN_UP: Duration = Duration::from_secs(8);
     let cluster = Cluster::new(3, 3)?;
     let leader = cluster.leader()?;
     let hosts = || cluster.bed.hosts().iter().filter(|host| host.number() != leader);
-    // Everybody has a connection to the leader.
+    // Make sure that each follower has an open connection to the leader.
     for host in hosts() {
         host.sh(&format!(
             "shoal config create before-{} /etc/hostname",

@@ -1,4 +1,5 @@
-//! Many agents in one process: the real loop, session and heartbeat, over the fake Engine and the fake kernel.
+//! Runs many agents in one process. Each uses the real main loop, session and heartbeat, with a fake Engine
+//! and a fake kernel.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ use tokio::sync::watch;
 
 use crate::managers::IMAGE;
 
-/// Agents that join at the same time.
+/// Maximum number of concurrent joins.
 const JOINS_MAX: usize = 16;
 /// The advertised address of agent 0.
 const FIRST_HOST: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 1);
@@ -41,7 +42,7 @@ pub(crate) struct Arguments {
     no_overlay: bool,
 }
 
-/// Joins the agents numbered from `first` to `end`, and runs them until the process is killed.
+/// Joins the agents numbered `first..end` to the cluster, and runs them until the process is killed.
 pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     let order = JoinOrder {
         address: arguments.manager.clone(),
@@ -52,7 +53,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     };
     let (_stop, stopped) = watch::channel(false);
     let starts = futures::stream::iter(arguments.first..arguments.end).map(async |number| {
-        // A node with an IPv6 address is no peer of the overlay.
+        // A node that advertises an IPv6 address is not an overlay peer.
         let advertise = if arguments.no_overlay {
             "::1".to_owned()
         } else {
@@ -73,7 +74,7 @@ pub(crate) async fn run(arguments: &Arguments) -> Result<()> {
     std::future::pending().await
 }
 
-/// Joins the cluster and starts the agent's loop. Returns the link for its session.
+/// Joins the cluster and starts the agent's main loop. Returns the link for running its session.
 async fn start(
     root: &Path,
     hostname: String,

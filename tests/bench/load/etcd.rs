@@ -1,4 +1,4 @@
-//! A cluster of three etcd members on loopback, and a client for its `Put` call.
+//! A three-member etcd cluster on loopback, and a client for its `Put` RPC.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -32,7 +32,7 @@ struct PutRequest {
 }
 
 impl Etcd {
-    /// Forms the cluster. Each member runs under the command line `wrapper`.
+    /// Starts the cluster and waits for a leader. `wrapper` is prepended to each member's command line.
     pub(crate) fn form(wrapper: &str) -> Result<Self> {
         let directory = on_disk()?;
         let addresses = (0..3).map(|_| Ok((free_address()?, free_address()?)));

@@ -1,4 +1,5 @@
-//! Measures the cost of the largest service and of the most config data that a cluster accepts.
+//! Measures time and memory at the cluster's size limits: the largest service and the largest total of config
+//! data.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,7 @@ use crate::managers::{Managers, service, settle};
 
 const CONFIG_MIB: usize = 250;
 
-/// No agent has joined, so every task stays pending.
+/// Times scaling up, listing and scaling down. No agent has joined, so every task stays pending.
 pub(crate) async fn measure_pending(replicas: u64) -> Result<()> {
     let managers = Managers::form("").await?;
     let mut client = managers.client(0).await?;
@@ -45,7 +46,7 @@ pub(crate) async fn measure_configs() -> Result<()> {
         std::fs::write(host.directory.join("content"), content)?;
         host.run(&format!("shoal config create config-{number} content"))?;
     }
-    // The last snapshot is written in the background.
+    // Wait for the last snapshot, which is written in the background.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let leader = managers.processes.remove(0);
     println!(

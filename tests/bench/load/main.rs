@@ -1,6 +1,8 @@
-//! Measures the control plane under load: three packaged managers with Raft, fsync and mTLS, all on one machine.
+//! Measures the control plane under load: three packaged managers with Raft, fsync and mTLS, all on one
+//! machine.
 //!
-//! The benchmark runs in a network namespace of its own, so all traffic stays on loopback. It asserts no time.
+//! The benchmark runs in its own network namespace, so all traffic stays on loopback. It reports timings and
+//! asserts none.
 
 mod agents;
 mod etcd;
@@ -21,23 +23,23 @@ use shoal_tests::bed::package;
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// Set once the process is in its own namespace.
+/// Environment variable that is set once the process runs in its own namespaces.
 const ISOLATED: &str = "SHOAL_LOAD_ISOLATED";
 
-/// Measures Shoal's control plane under load
+/// Measure Shoal's control plane under load
 #[derive(Debug, Parser)]
 enum Benchmark {
-    /// Tasks per second from create to running, the leader's memory, and a failover
+    /// Measure tasks per second from create to running, the leader's memory, and a failover
     Tasks(tasks::Arguments),
-    /// Committed writes per second, beside etcd, which must be in PATH
+    /// Compare committed writes per second with etcd, which must be in PATH
     Writes(writes::Arguments),
-    /// Time to scale pending replicas up and down, and to list them
+    /// Time scaling pending replicas up and down, and listing them
     Pending {
-        /// Replicas of the service
+        /// Number of replicas
         #[arg(long, default_value_t = 100_000)]
         replicas: u64,
     },
-    /// A manager's memory with 250 MiB of configs
+    /// Measure a manager's memory with 250 MiB of configs
     Configs,
     #[command(hide = true)]
     Agents(agents::Arguments),
@@ -59,7 +61,8 @@ fn main() -> Result<()> {
     })
 }
 
-/// Runs this command again in new network and PID namespaces. Every process in them ends with it.
+/// Re-executes this command in new network and PID namespaces. All processes in them are killed when it
+/// exits.
 fn isolate() -> Result<()> {
     package::pack_release()?;
     let script = r#"PATH=$PATH:/usr/sbin:/sbin; ulimit -n "$(ulimit -Hn)" && ip link set lo up && "$@""#;

@@ -10,14 +10,14 @@ use tempfile::TempDir;
 
 /// The image of every task.
 pub(crate) const IMAGE: &str = "load:1";
-/// The longest wait for the cluster.
+/// Maximum time for the cluster to settle.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// The resolution of the measured times.
+/// Poll interval, which is also the resolution of the measured times.
 const POLL: Duration = Duration::from_millis(100);
-/// How long the log must be idle before an expensive check.
+/// How long the Raft log must be idle before an expensive check runs.
 const IDLE: Duration = Duration::from_millis(600);
 
-/// The managers. The first one leads, until it is killed.
+/// Three running managers. The first is the leader until it is killed.
 pub(crate) struct Managers {
     pub(crate) processes: Vec<Process>,
     pub(crate) hosts: Vec<Loopback>,
@@ -25,7 +25,8 @@ pub(crate) struct Managers {
 }
 
 impl Managers {
-    /// Forms the cluster. Each manager runs under the command line `wrapper`.
+    /// Starts the managers and joins them into a cluster. `wrapper` is prepended to each manager's command
+    /// line.
     pub(crate) async fn form(wrapper: &str) -> Result<Self> {
         let directory = on_disk()?;
         let hosts = (0..3).map(|number| Loopback::new(&directory.path().join(number.to_string())));
@@ -68,12 +69,12 @@ impl Managers {
     }
 }
 
-/// A temporary directory where fsync reaches a disk. `/tmp` may be in memory.
+/// Creates a temporary directory where fsync reaches a disk. `/tmp` may be a tmpfs.
 pub(crate) fn on_disk() -> Result<TempDir> {
     tempfile::tempdir_in("/var/tmp").context("cannot create a directory in /var/tmp")
 }
 
-/// Waits until the log is idle and `is_done` holds. Returns the time of the last write.
+/// Waits until the Raft log is idle and `is_done` returns true. Returns the time of the last write.
 pub(crate) async fn settle(
     client: &mut Cluster,
     is_done: impl AsyncFn(&mut Cluster) -> Result<bool>,
@@ -97,7 +98,7 @@ pub(crate) async fn settle(
     }
 }
 
-/// A service without a network, because the fake Engine creates no bridges in the fake kernel.
+/// Returns a service spec without a network, because the fake Engine creates no bridges in the fake kernel.
 pub(crate) fn service(name: &str, replicas: u64) -> ServiceSpec {
     let mut template = TaskTemplate::default();
     IMAGE.clone_into(&mut template.container.image);

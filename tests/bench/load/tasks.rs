@@ -1,4 +1,4 @@
-//! Measures how fast tasks go from create to running, and what a failover does to them.
+//! Measures how fast tasks go from create to running, and whether a leader failover disturbs them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -13,20 +13,21 @@ use shoal_tests::loopback::Process;
 
 use crate::managers::{Managers, service, settle};
 
-/// Agents in one process. Each needs about six file descriptors.
+/// Each agent needs about six file descriptors.
 const AGENTS_PER_PROCESS: usize = 1_000;
-/// Longer than a new leader waits for a node's first heartbeat.
+/// Longer than a new leader's grace period for a node's first heartbeat.
 const GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Agents that join
+    /// Number of agents
     #[arg(long, default_value_t = 200)]
     agents: usize,
-    /// Replicas of the one service
+    /// Number of replicas of the service
     #[arg(long, default_value_t = 10_000)]
     tasks: u64,
-    /// Leave the nodes out of the overlay. Each agent keeps an entry per peer, which for 5,000 exceeds one machine's memory
+    /// Keep the nodes out of the overlay. Each agent stores an entry per peer, which exceeds one machine's
+    /// memory at 5,000 agents
     #[arg(long)]
     no_overlay: bool,
 }
@@ -90,7 +91,8 @@ async fn start_agents(
     let token = managers.token("worker").await?;
     let start = |first: usize| {
         let end = arguments.agents.min(first + AGENTS_PER_PROCESS);
-        // Real agents have their own machines. Here their threads would starve the managers' Raft heartbeats.
+        // Run the agents at the lowest priority. They share this machine, and their threads would starve the
+        // managers' Raft heartbeats.
         let mut command = Command::new("nice");
         command
             .args(["-n", "19"])
@@ -113,7 +115,7 @@ async fn start_agents(
         .collect()
 }
 
-/// Waits, for at most a minute, until the agents have applied each other's arrival and use less than half a core.
+/// Waits up to a minute until the agents have processed each other's joins and use less than half a core.
 async fn wait_until_idle(agents: &[Process]) {
     let cpu_s = || agents.iter().map(Process::cpu_s).sum::<f64>();
     for _ in 0..60 {
@@ -125,7 +127,7 @@ async fn wait_until_idle(agents: &[Process]) {
     }
 }
 
-/// The ready nodes, each with the epoch of its session.
+/// Returns the session epoch of each ready node.
 async fn ready(client: &mut Cluster) -> Result<BTreeMap<NodeId, u64>> {
     let nodes = client.nodes(Vec::new()).await?.into_iter().map(|row| row.node);
     Ok(nodes
@@ -142,7 +144,8 @@ async fn task_ids(client: &mut Cluster) -> Result<BTreeSet<TaskId>> {
         .collect())
 }
 
-/// Kills the leader. A node that is declared down shows as replaced tasks.
+/// Kills the leader and times the agents' reconnection. If a node is declared down, its tasks are counted as
+/// replaced.
 async fn fail_over(managers: &mut Managers) -> Result<()> {
     let mut client = managers.client(1).await?;
     let log = std::fs::read_to_string(managers.hosts[0].directory.join("log"))?;

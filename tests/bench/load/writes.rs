@@ -1,7 +1,7 @@
-//! Measures committed writes per second, beside etcd on the same disk.
+//! Compares committed writes per second with etcd on the same disk.
 //!
-//! Each client has a connection to the leader, and replaces a 256-byte value of its own again and again. For Shoal the value is
-//! a registry login. Both use TLS between the members and none for the clients.
+//! Each client has its own connection to the leader and repeatedly overwrites its own 256-byte value. For
+//! Shoal the value is a registry credential. Both systems use TLS between members and no TLS for clients.
 
 use std::time::{Duration, Instant};
 
@@ -18,10 +18,10 @@ const DURATION: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Numbers of concurrent clients
+    /// Numbers of concurrent clients to measure
     #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
     clients: Vec<usize>,
-    /// Milliseconds that strace adds to each fsync
+    /// Delays that strace adds to each fsync, in milliseconds
     #[arg(long, value_delimiter = ',', default_value = "0,2,10")]
     fsync_ms: Vec<u64>,
 }
@@ -59,7 +59,8 @@ pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// A command line that delays its program's syncs. A preloaded library would not reach etcd, which is written in Go.
+/// Returns a command prefix that delays each fsync. It uses strace because `LD_PRELOAD` has no effect on
+/// etcd, which is written in Go.
 fn slow_fsync(delay_ms: u64) -> String {
     match delay_ms {
         0 => String::new(),
@@ -69,7 +70,7 @@ fn slow_fsync(delay_ms: u64) -> String {
     }
 }
 
-/// The writes per second of all clients together.
+/// Returns the total writes per second of all clients.
 async fn rate<C>(clients: Vec<C>, write: impl AsyncFn(&mut C, String, String) -> Result<()>) -> Result<f64> {
     let (began, write) = (Instant::now(), &write);
     let loops = clients.into_iter().enumerate().map(async |(number, mut client)| {

@@ -1,5 +1,7 @@
-//! The beds with their tasks, and the paths between them. Servers run in the tasks' network namespaces, clients in a
-//! task's, on a host, or at the switch, which is outside of the cluster.
+//! Sets up the servers and clients on a bed, and lists the network paths between them.
+//!
+//! Servers run in the tasks' network namespaces. A client runs in a task's namespace, on a host, or at the
+//! switch, which is outside the cluster.
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;
@@ -11,7 +13,8 @@ use crate::containers::WITHIN;
 use crate::peer::NETWORK;
 use crate::{shoal, swarm};
 
-/// Published ports: of the remote task, of the local one, of the Engine's two, of the proxy to each.
+/// Published (iperf3, HTTP) ports of the remote task, the local task, the two plain Docker containers, and
+/// the proxy to each task.
 const FAR: (u16, u16) = (7_201, 7_280);
 const NEAR: (u16, u16) = (7_301, 7_380);
 const ENGINE: (u16, u16) = (7_401, 7_480);
@@ -20,27 +23,27 @@ const PROXY_FAR: (u16, u16) = (7_501, 7_580);
 const PROXY_NEAR: (u16, u16) = (7_601, 7_680);
 pub(super) const INSIDE: (u16, u16) = (IPERF, HTTP);
 
-/// The one path of Swarm's bed.
+/// Name of the only path that is measured on Swarm.
 pub(super) const SWARM: &str = "Swarm's overlay, remote";
 
-/// Where a client is.
+/// Location of a client.
 #[derive(Debug, Clone)]
 pub(super) enum From {
     /// On the first host.
     Host,
-    /// In a container of the first host, by the process that it runs.
+    /// In the network namespace of the container with this PID on the first host.
     Container(String),
-    /// At the switch.
+    /// At the switch, outside the cluster.
     Outside,
 }
 
-/// Name, client, address, ports for iperf3 and for requests.
+/// A path's name, client location, server address, and (iperf3, HTTP) ports.
 pub(super) type Way = (&'static str, From, String, (u16, u16));
 
-/// From a client to a server.
+/// A network path from a client to a server.
 pub(crate) struct Path<'a> {
     bed: &'a Bed,
-    /// For the table.
+    /// Row label in the report.
     pub(crate) name: &'static str,
     from: From,
     to: String,
@@ -48,7 +51,7 @@ pub(crate) struct Path<'a> {
 }
 
 impl Path<'_> {
-    /// Asks along the path.
+    /// Measures throughput and request rate on this path.
     pub(crate) fn ask(&self, seconds: u32) -> Result<Found> {
         let (iperf, http) = self.ports;
         let run = |line: &str| run(self.bed, &self.from, line);
@@ -65,19 +68,20 @@ pub(super) fn run(bed: &Bed, from: &From, line: &str) -> Result<String> {
     })
 }
 
-/// The line in the network of a process.
+/// Wraps a shell command so that it runs in the network namespace of a process.
 pub(super) fn within(process: &str, line: &str) -> String {
     format!("nsenter -t {process} -n sh -c '{}'", line.replace('\'', r"'\''"))
 }
 
-/// A bed with everything that asks and answers.
+/// A bed with running servers, and the paths to them.
 pub(crate) struct Arena<'a> {
     bed: &'a Bed,
     paths: Vec<Way>,
 }
 
 impl<'a> Arena<'a> {
-    /// This project, the Engine's own publishing, and a proxy.
+    /// Forms a Shoal cluster and sets up its paths, plus Docker's own port publishing and haproxy for
+    /// comparison.
     pub(crate) fn shoal(bed: &'a Bed) -> Result<Self> {
         shoal::Shoal::form(bed)?;
         let first = bed.host(1);
@@ -151,7 +155,8 @@ impl<'a> Arena<'a> {
         Ok(Self { bed, paths })
     }
 
-    /// Swarm's overlay by the task's address: its virtual IPs and its mesh need a kernel with `ip_vs`.
+    /// Forms a Swarm and sets up its overlay path by task address. Swarm's virtual IPs and routing mesh are
+    /// left out because they need a kernel with `ip_vs`.
     pub(crate) fn swarm(bed: &'a Bed) -> Result<Self> {
         swarm::Swarm::form(bed)?;
         for (name, host) in [("client", 1), ("far", 2)] {
@@ -171,7 +176,6 @@ impl<'a> Arena<'a> {
         })
     }
 
-    /// The paths of this bed.
     pub(crate) fn paths(&self) -> impl Iterator<Item = Path<'a>> + '_ {
         self.paths.iter().map(|(name, from, to, ports)| Path {
             bed: self.bed,
@@ -183,8 +187,8 @@ impl<'a> Arena<'a> {
     }
 }
 
-/// Containers that the Engine publishes by itself: as it does, and with packets as small as those of tasks, which leave room
-/// for the tunnel also where they are called from outside.
+/// Starts two plain containers with Docker's own port publishing: one with the default MTU, and one with the
+/// MTU of tasks. Tasks leave room for the tunnel header even for external clients.
 fn publish_by_engine(host: &Host) -> Result<()> {
     host.sh("docker network create --opt com.docker.network.driver.mtu=1450 alike")?;
     let both = [
@@ -204,7 +208,8 @@ const SOONEST: u16 = 7_700;
 const REACH: &str = "reach";
 
 impl Arena<'_> {
-    /// Milliseconds from the moment in which a task's Engine found it healthy until every node leads requests to it.
+    /// Returns the milliseconds from a task's first successful health check until every node routes requests
+    /// to it.
     pub(crate) fn becomes_reachable(&self) -> Result<f64> {
         let (first, hosts) = (self.bed.host(1), self.bed.hosts());
         let traffic = image::traffic()?;
@@ -227,7 +232,7 @@ impl Arena<'_> {
     }
 }
 
-/// When the Engine's first good check of the task ended, nanoseconds since 1970.
+/// Returns the end of the task's first successful health check, as Unix time in nanoseconds.
 fn healthy_at_ns(host: &Host) -> Result<u64> {
     let checks = "{{range .State.Health.Log}}{{if eq .ExitCode 0}}{{.End.UnixNano}} {{end}}{{end}}";
     let text = host.sh(&format!(
@@ -237,7 +242,7 @@ fn healthy_at_ns(host: &Host) -> Result<u64> {
     Ok(first.parse()?)
 }
 
-/// What the Engine says of the one container of a service, once it runs.
+/// Waits until the service's only container on a host is running, and returns its `docker inspect` output.
 fn inspect(bed: &Bed, host: usize, service: &str) -> Result<Value> {
     let list = format!("docker ps -q --filter label=com.docker.swarm.service.name={service}");
     let text = wait_for(&format!("{service} to run on host {host}"), WITHIN, || {

@@ -1,5 +1,7 @@
-//! How fast packets get from a client to a task, along every path there is: beside the hosts' own link, the Engine's
-//! publishing, a proxy, and Swarm's overlay. The paths take turns in every round, and ratios of medians are what is read.
+//! Measures throughput, request rate and latency on every network path from a client to a task.
+//!
+//! The reference paths are the link between the hosts, Docker's own port publishing, haproxy and Swarm's
+//! overlay. Each round measures every path once, and the report compares their medians.
 
 mod arena;
 mod report;
@@ -13,19 +15,19 @@ use shoal_tests::bed::Bed;
 use self::arena::Arena;
 use self::report::Report;
 
-/// Hosts of each bed: one with the clients, one with the tasks that are remote.
+/// Hosts per bed: one for the clients and one for the remote tasks.
 const HOSTS: usize = 2;
 
-/// What to measure.
+/// Options of the `paths` benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Rounds; each round measures every path once
+    /// Number of rounds; each round measures every path once
     #[arg(long, default_value_t = 9)]
     rounds: usize,
-    /// Seconds that each tool asks along each path
+    /// Duration of each tool's run on each path, in seconds
     #[arg(long, default_value_t = 2)]
     seconds: u32,
-    /// Only paths whose names contain one of these words
+    /// Measure only paths with one of these strings in their name
     #[arg(long, value_delimiter = ',')]
     only: Vec<String>,
 }
@@ -55,12 +57,13 @@ pub(crate) fn measure(arguments: &Arguments) -> Result<()> {
             eprintln!("{:<40} {found:?}", path.name);
             report.add(path.name, found);
         }
-        // Each path finds what the one before has left, such as connections that are still tracked: not always the same one.
+        // Alternate the order, because each path is affected by leftovers of the previous one, such as
+        // conntrack entries.
         paths.reverse();
         report.reachable_after(arenas[0].becomes_reachable()?);
         Ok(())
     });
-    // Also after a path's failure: what was measured is not thrown away.
+    // Print partial results after a failure too.
     print!("{}", report.render());
     ended
 }

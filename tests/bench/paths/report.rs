@@ -1,4 +1,4 @@
-//! The paths as a table: medians, and each as a ratio of the path it is held against.
+//! Formats the results as two tables: the medians of each path, and their ratios to a reference path.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use super::arena::SWARM;
 use super::tools::Found;
 use crate::table::median;
 
-/// What a path is held against, and the ratio wanted.
+/// Path, reference path and target ratio (empty if there is no target).
 const AGAINST: [(&str, &str, &str); 11] = [
     ("virtual IP, remote", "task address, remote", "0.95"),
     ("mesh, local task", "Engine's publishing", "1.0"),
@@ -21,7 +21,7 @@ const AGAINST: [(&str, &str, &str); 11] = [
     ("encrypted, task address", "wireguard-go, host to host", "1.0"),
 ];
 
-/// Everything that was measured.
+/// The samples of all paths and rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
     paths: Vec<(&'static str, Vec<Found>)>,
@@ -39,7 +39,7 @@ const METRICS: [Metric; 5] = [
 ];
 
 impl Report {
-    /// Keeps what a path gave in one round.
+    /// Records a path's sample from one round.
     pub(crate) fn add(&mut self, path: &'static str, found: Found) {
         match self.paths.iter_mut().find(|(name, _)| *name == path) {
             Some((_, all)) => all.push(found),
@@ -47,18 +47,18 @@ impl Report {
         }
     }
 
-    /// Keeps how long a healthy task was not reached from everywhere.
+    /// Records the delay until a healthy task was reachable through every node.
     pub(crate) fn reachable_after(&mut self, ms: f64) {
         self.reachable_ms.push(ms);
     }
 
-    /// The median of one metric on one path.
+    /// Returns the median of a metric, or `None` if the path was not measured.
     fn median(&self, path: &str, (_, of): Metric) -> Option<f64> {
         let (_, all) = self.paths.iter().find(|(name, _)| *name == path)?;
         median(&all.iter().map(of).collect::<Vec<_>>())
     }
 
-    /// The tables.
+    /// Formats both tables.
     pub(crate) fn render(&self) -> String {
         let row = |first: &str, cells: &dyn Fn(Metric) -> String| {
             let cells: String = METRICS.map(|metric| format!(" {:>11}", cells(metric))).concat();

@@ -1,5 +1,5 @@
-//! Encrypted paths: a network of the cluster between two hosts, and `wireguard-go` between the same hosts, which many use
-//! where the kernel has no WireGuard.
+//! Encrypted paths between two hosts: an encrypted cluster network and, for comparison, `wireguard-go`, the
+//! common choice when the kernel lacks WireGuard.
 
 use anyhow::Result;
 use shoal_tests::bed::Bed;
@@ -11,7 +11,7 @@ const NETWORK: &str = "vault";
 const DEVICE: &str = "wgpeer";
 const PORT: u16 = 51_820;
 
-/// The paths of a formed cluster.
+/// Sets up the encrypted paths on a running cluster.
 pub(super) fn ways(bed: &Bed) -> Result<Vec<Way>> {
     let first = bed.host(1);
     first.sh(&format!("shoal network create --opt encrypted {NETWORK}"))?;
@@ -47,7 +47,7 @@ pub(super) fn ways(bed: &Bed) -> Result<Vec<Way>> {
     ])
 }
 
-/// Connects the two hosts; answers the second's address inside.
+/// Connects the two hosts with `wireguard-go`. Returns the second host's tunnel address.
 fn wireguard_go(bed: &Bed) -> Result<String> {
     let inside = |number: usize| format!("10.97.0.{number}");
     let mut keys = Vec::new();

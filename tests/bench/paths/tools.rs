@@ -1,33 +1,34 @@
-//! The programs that ask and answer, all of them everybody's: iperf3 for throughput, wrk and haproxy for requests.
+//! Runs the standard load tools and parses their output: iperf3 for throughput, and wrk against haproxy for
+//! HTTP requests.
 
 use std::process::Command;
 
 use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 
-/// Where iperf3 answers in a task.
+/// Port of the iperf3 server in a task.
 pub(crate) const IPERF: u16 = 5_201;
-/// Where haproxy answers in a task.
+/// Port of the HTTP server (haproxy) in a task.
 pub(crate) const HTTP: u16 = 8_080;
-/// Connections that wrk holds.
+/// Concurrent connections of wrk.
 const CONNECTIONS: u32 = 16;
 
-/// What one path gave in one round.
+/// The results for one path in one round.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Found {
-    /// Throughput of one stream, Gbit/s.
+    /// Throughput of a single stream, in Gbit/s.
     pub(crate) gbit: f64,
-    /// Requests a second over kept connections.
+    /// Requests per second over keep-alive connections.
     pub(crate) requests: f64,
-    /// Time to an answer that half of them did not exceed, microseconds.
+    /// Median latency, in microseconds.
     pub(crate) p50_us: f64,
-    /// That 99 of 100 did not exceed, microseconds.
+    /// 99th percentile latency, in microseconds.
     pub(crate) p99_us: f64,
-    /// Requests a second with a connection for each.
+    /// Requests per second with a new connection for each request.
     pub(crate) fresh: f64,
 }
 
-/// Installs the clients that run on the machine, at the switch.
+/// Installs iperf3 and wrk on this machine if they are missing. The clients at the switch need them.
 pub(crate) fn install() -> Result<()> {
     let missing = "for p in iperf3 wrk; do command -v $p >/dev/null || m=\"$m $p\"; done; [ -z \"$m\" ] || \
                    DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 apt-get install -y -qq --no-install-recommends $m >/dev/null";
@@ -38,7 +39,7 @@ pub(crate) fn install() -> Result<()> {
     Ok(())
 }
 
-/// A shell line that starts both servers.
+/// Returns a shell command that starts the HTTP and iperf3 servers.
 pub(crate) fn serve() -> String {
     let answer = "http-request return status 200 content-type text/plain string ok";
     format!(
@@ -50,7 +51,7 @@ pub(crate) fn serve() -> String {
     )
 }
 
-/// A shell line that passes connections on: port of the host, where to.
+/// Returns a shell command that starts a TCP proxy for each (listen port, destination) pair.
 pub(crate) fn proxy(ways: &[(u16, String)]) -> String {
     let listens: String = ways
         .iter()
@@ -64,12 +65,12 @@ fn haproxy(name: &str, body: &str) -> String {
     format!("printf '%s\\n' 'defaults\n{timeouts}\n{body}' >/tmp/{name}.cfg && haproxy -D -f /tmp/{name}.cfg")
 }
 
-/// Settings for a client that opens thousands of connections a second.
+/// Shell command that tunes a client for thousands of new connections per second.
 pub(crate) const MANY_PORTS: &str =
     "sysctl -qw net.ipv4.ip_local_port_range='1024 65535' net.ipv4.tcp_tw_reuse=1";
 
-/// Asks along one path with every tool. `run` carries a shell line out where the client is; `at` is the address, with the
-/// ports for iperf3 and for requests.
+/// Runs iperf3 and wrk against a server, given as (address, iperf3 port, HTTP port). `run` executes a shell
+/// command at the client's location.
 pub(crate) fn ask(
     run: impl Fn(&str) -> Result<String>,
     (at, iperf, http): (&str, u16, u16),
