@@ -1,5 +1,8 @@
-//! Keeps this manager's disk under the cluster's unlock key: the keys of the log, and the key of its certificate, with
-//! which a thief could have the others send him the state. Each lock replaces both.
+//! Autolock: keeps this manager's keys encrypted with the cluster's unlock key.
+//!
+//! The lock covers the Raft log's encryption keys and the private key of the manager's certificate. With the
+//! latter, an attacker who stole the disk could make the other managers replicate the state to them. Each new
+//! lock replaces both kinds of key.
 
 use std::io;
 use std::path::Path;
@@ -17,13 +20,13 @@ use crate::identity::NextKey;
 use crate::machine::StateMachine;
 use crate::raft::{Keyring, RaftHandle, SealError};
 
-/// After the disk said no.
+/// Retry delay after a disk error.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// The keys in a locked directory: this manager's certificate is for one of them.
+/// Reads the private keys from a locked state directory. The manager's certificate matches one of them.
 ///
 /// # Errors
-/// When the unlock key is wrong, or the key ring is damaged.
+/// Fails if the unlock key is wrong or the keyring is corrupt.
 pub fn private_keys(state_dir: &Path, unlock: &UnlockKey) -> Result<Vec<PrivateKey>, SealError> {
     let keyring = Keyring::open(state_dir, Some(unlock.clone()))?;
     keys_in(keyring.deposit()).map_err(|error| SealError::BadKey {
@@ -32,7 +35,7 @@ pub fn private_keys(state_dir: &Path, unlock: &UnlockKey) -> Result<Vec<PrivateK
     })
 }
 
-/// Follows the state until `stop`.
+/// Applies every change of the cluster's autolock setting to the local disk, until `stop` is cancelled.
 pub(crate) async fn run(
     home: Home,
     (live, next_key): (LiveCredentials, NextKey),
@@ -62,7 +65,8 @@ pub(crate) async fn run(
     stop.run_until_cancelled(following).await;
 }
 
-/// The certificate's key is written to its new place before it leaves the old one.
+/// Applies the autolock setting `wanted`, which moves the certificate's private key into or out of the
+/// keyring. The key is written to its new location before it is deleted from the old one.
 async fn follow(
     home: &Home,
     live: &LiveCredentials,
@@ -74,7 +78,8 @@ async fn follow(
     let before = raft.autolock().await;
     let credentials = live.load();
     if next_key.is_some() {
-        // That key may go now, and a write that failed half way may have left its certificate.
+        // The pending key may be discarded below, and a partly failed write may have left its certificate on
+        // disk. Restore the current certificate first.
         home.folder
             .write_certificate(&credentials)
             .map_err(io::Error::other)?;
@@ -83,7 +88,8 @@ async fn follow(
         home.folder.write_key(&credentials).map_err(io::Error::other)?;
     }
     let fresh = PrivateKey::generate().map_err(io::Error::other)?;
-    // The lock holds even where sealing anew has to be tried again.
+    // Return any error only at the end: the lock takes effect even if re-encrypting the log has to be
+    // retried.
     let rekeyed = raft.rekey(wanted, &deposit([credentials.key(), &fresh])).await;
     *next_key = None;
     if raft.autolock().await.key.is_some() {
@@ -94,13 +100,13 @@ async fn follow(
     rekeyed
 }
 
-/// The key in use and the next, as the key ring keeps them.
+/// Encodes the current and the next private key for storage in the keyring.
 fn deposit(keys: [&PrivateKey; 2]) -> Zeroizing<Vec<u8>> {
     let keys = Zeroizing::new(keys.map(|key| key.to_der().to_vec()));
     Zeroizing::new(rmp_serde::to_vec(&*keys).expect("bytes can be encoded"))
 }
 
-/// The first builds with a lock kept one bare key.
+/// Decodes the private keys from the keyring. Also accepts a single bare key, as older builds stored it.
 fn keys_in(deposit: &[u8]) -> Result<Vec<PrivateKey>, KeyError> {
     let keys = Zeroizing::new(rmp_serde::from_slice(deposit).unwrap_or_else(|_| vec![deposit.to_vec()]));
     keys.iter().map(|der| PrivateKey::from_der(der)).collect()

@@ -1,4 +1,5 @@
-//! A manager's key changes with each lock, and nobody loses its cluster for that.
+//! Tests that each new lock replaces a manager's private key, and that no manager loses its membership in the
+//! process.
 
 use shoal_proto::cluster::Autolock;
 use shoal_proto::digest::Digest;
@@ -49,7 +50,7 @@ async fn order(house: &House, lock: Autolock) {
     }
 }
 
-/// Until the manager shows another key than in `old`, and the state knows no other.
+/// Waits until the manager uses a different key than in `old`, and the state records it as the current key.
 async fn replaced(house: &House, old: &Credentials) {
     eventually("another key", || {
         key(house) != old.certificate().key() && recorded(house).manager == Some(key(house))
@@ -57,7 +58,7 @@ async fn replaced(house: &House, old: &Credentials) {
     .await;
 }
 
-/// With nothing but its disk and the unlock key.
+/// Restarts the manager with only its disk and the unlock key.
 async fn restarted(house: House, unlock: UnlockKey) -> House {
     house.manager.stop().await;
     let keys = private_keys(&house.place.path().join("manager"), &unlock).unwrap();

@@ -1,4 +1,4 @@
-//! Every method, called as everybody, over real connections.
+//! Authorization tests: calls every gRPC method as every kind of caller, over real connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,10 +18,11 @@ use crate::testing::House;
 
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// One empty message, uncompressed.
+/// A gRPC frame with one empty, uncompressed message.
 const EMPTY: &str = "\0\0\0\0\0";
 
-/// The word by which the call table refused, if it did. What a handler answers is not looked at.
+/// Calls `method` and returns the authorization layer's denial reason, if any. Ignores the handler's
+/// response.
 async fn denied(channel: &Channel, method: &str) -> Option<String> {
     let request = http::Request::post(format!("http://shoal{method}"))
         .header("content-type", "application/grpc")
@@ -29,7 +30,7 @@ async fn denied(channel: &Channel, method: &str) -> Option<String> {
         .body(Body::new(EMPTY.to_owned()))
         .unwrap();
     let answered = tokio::time::timeout(Duration::from_secs(5), channel.clone().oneshot(request)).await;
-    // A stream that waits for more was let in.
+    // A timeout means that the call was allowed and its stream is waiting for more input.
     let response = answered.ok()?.unwrap();
     response
         .headers()
@@ -112,7 +113,7 @@ async fn every_method_admits_its_callers_and_denies_all_others() {
             row.method
         );
     }
-    // Last, because it ends what it is called with.
+    // Call `LeaveRaft` last, because it revokes the caller's certificate.
     assert_eq!(denied(&manager, "/shoal.v1.Ca/LeaveRaft").await, None);
     assert_eq!(
         denied(&manager, "/shoal.v1.Ca/RenewCertificate").await.unwrap(),
@@ -149,7 +150,8 @@ async fn certificates_that_the_state_does_not_know_do_nothing_but_what_anyone_ma
     let (authority, cluster) = (house.authority(), house.cluster().id);
     let known = house.manager.identity.node().unwrap();
     let mut ids = IdSource::from_seed(7);
-    // Rightly signed, of a node that was never recorded: only Raft trusts a manager's, to be filled by it.
+    // A valid certificate of a node that is not in the state. Only the Raft service accepts a manager's,
+    // because a new manager has to receive its state through Raft.
     let unknown = ids.node(system_now());
     for subject in [Subject::Worker(unknown), Subject::Manager(unknown)] {
         let channel = connect(
@@ -162,7 +164,7 @@ async fn certificates_that_the_state_does_not_know_do_nothing_but_what_anyone_ma
         };
         compare(&channel, "an unknown node", may).await;
     }
-    // Rightly signed for this very node, with a key that is not the recorded one.
+    // A valid certificate for this manager's node, but not for its recorded key.
     let subject = Subject::Manager(known);
     let channel = connect(
         &house,
@@ -181,11 +183,11 @@ async fn a_foreign_authority_reaches_no_method_whatever_its_certificates_say() {
     let subject = Subject::Manager(house.manager.identity.node().unwrap());
     let theirs = signed(&foreign, foreign.root(), Identity { cluster, subject });
     let live = LiveCredentials::new(theirs);
-    // It believes our root, and shows what its own has signed.
+    // The client trusts this cluster's root, but presents a certificate of the foreign CA.
     let digest = house.authority().root().digest();
     let pinned = dial_pinned(&house.address.to_string(), digest, Some(&live)).await;
     for row in TABLE {
-        // The refusal arrives with the handshake or with the first call, whichever is sooner.
+        // The rejection can surface during the handshake or on the first request.
         let Ok(pinned) = &pinned else { break };
         let request = http::Request::post(format!("http://shoal{}", row.method))
             .header("content-type", "application/grpc")
@@ -197,7 +199,7 @@ async fn a_foreign_authority_reaches_no_method_whatever_its_certificates_say() {
             row.method
         );
     }
-    // Its own token, at its own authority, works: what was refused above was the authority.
+    // A join with this cluster's token works, so the failures above were caused by the foreign CA.
     let own = house
         .join(&house.token(Role::Worker), Role::Worker)
         .await

@@ -1,10 +1,10 @@
-//! The only reader of the system's time in this program, and the maker of cluster time.
+//! System time and cluster time. No other module of the manager reads the system clock.
 
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use shoal_proto::time::Timestamp;
 
-/// The host's clock. For certificates and log lines; decisions use [`ClusterClock`].
+/// Returns the host's wall-clock time, for certificates and log lines. Decisions use [`ClusterClock`].
 #[must_use]
 #[expect(
     clippy::disallowed_methods,
@@ -15,8 +15,9 @@ pub fn system_now() -> Timestamp {
     Timestamp::from_ms(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Cluster time as one leader tells it: begins at the later of its host's clock and the newest stored time, and is moved
-/// by the monotonic clock alone. A host's clock that jumps moves nothing.
+/// The source of cluster time during one leadership term. It starts at the later of the host's clock and the
+/// newest timestamp in the state. From then on it follows the monotonic clock, so jumps of the host's clock
+/// have no effect.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterClock {
     begin: Timestamp,
@@ -24,7 +25,7 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Begins now, at no less than `newest_stored`.
+    /// Starts the clock at the system time, or at `newest_stored` if that is later.
     #[must_use]
     pub fn start(newest_stored: Timestamp) -> Self {
         Self {
@@ -33,7 +34,7 @@ impl ClusterClock {
         }
     }
 
-    /// Cluster time.
+    /// Returns the current cluster time.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.begin + u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX)

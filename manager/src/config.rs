@@ -1,4 +1,4 @@
-//! The command line of `shoal-manager` and what it turns into. Reads no state and starts nothing.
+//! The command line of `shoal-manager`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,44 +8,44 @@ use shoal_daemon::args::{HostArgs, TokenArgs, parse_label};
 use shoal_proto::cluster::ClusterSpec;
 use shoal_proto::subnet::Subnet;
 
-/// Keeps the state of a Shoal cluster and decides what runs where.
+/// Store the state of a Shoal cluster and schedule its tasks
 #[derive(Debug, Parser)]
 #[command(name = "shoal-manager", version)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What to do.
+/// The subcommands of `shoal-manager`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the daemon; without an identity it waits for `init`, `join` or `restore`
+    /// Run the daemon; outside a cluster it waits for `init`, `join` or `restore`
     Run(RunArgs),
-    /// Found a cluster with this host as its first manager
+    /// Initialize a cluster with this host as its first manager
     Init(InitArgs),
-    /// Make this host a manager of a cluster
+    /// Join a cluster as a manager
     Join(JoinArgs),
-    /// End this host's part in managing its cluster
+    /// Stop being a manager of the cluster
     Leave(LeaveArgs),
-    /// Start a manager that autolock keeps waiting; the key is asked for, or read from standard input
+    /// Unlock an autolocked manager; prompts for the key or reads it from standard input
     Unlock(SocketArgs),
-    /// Go on alone after the majority of managers is lost for good; without --force, say what would happen
+    /// Continue as the only manager after quorum is permanently lost; without --force, only show the plan
     Recover(RecoverArgs),
-    /// Start a lost cluster again from a backup, with this host as its only manager
+    /// Restore a lost cluster from a backup, with this host as its only manager
     #[command(
         after_help = "The cluster starts with scheduling paused. The command prints the next steps.\n\n\
         Examples:\n  shoal-manager restore --dry-run cluster.age\n  shoal-manager restore --identity backup.key cluster.age"
     )]
     Restore(RestoreArgs),
-    /// Say what the daemon on this host is and waits for
+    /// Show the status of the daemon on this host
     Status(SocketArgs),
 }
 
-/// Where the daemon listens for orders.
+/// The location of the daemon's control socket.
 #[derive(Debug, Clone, Args)]
 pub struct SocketArgs {
-    /// The daemon's own socket
+    /// Path of the daemon's control socket
     #[arg(
         long,
         env = "SHOAL_MANAGER_SOCKET",
@@ -55,10 +55,10 @@ pub struct SocketArgs {
     pub socket: PathBuf,
 }
 
-/// The daemon.
+/// Arguments of `run`.
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
-    /// Where agents, operators and other managers connect
+    /// Listen address for agents, operators and other managers
     #[arg(
         long,
         env = "SHOAL_LISTEN",
@@ -66,16 +66,16 @@ pub struct RunArgs {
         value_name = "ADDR:PORT"
     )]
     pub listen: SocketAddr,
-    /// Address or interface by which the others reach this host
+    /// Address or interface to advertise to other nodes
     #[arg(long, env = "SHOAL_ADVERTISE", value_name = "ADDR|IFACE")]
     pub advertise: Option<String>,
-    /// The host
+    /// Host options
     #[command(flatten)]
     pub host: HostArgs,
-    /// The daemon's own socket
+    /// Control socket options
     #[command(flatten)]
     pub socket: SocketArgs,
-    /// Where health and metrics are served; loopback only
+    /// Listen address for health checks and metrics; loopback only
     #[arg(
         long,
         env = "SHOAL_MANAGER_HEALTH",
@@ -83,10 +83,11 @@ pub struct RunArgs {
         value_name = "ADDR:PORT"
     )]
     pub health: SocketAddr,
-    /// Also serve /metrics on this address, without authentication, such as 0.0.0.0:9601
+    /// Also serve /metrics without authentication on this address, such as 0.0.0.0:9601
     #[arg(long, env = "SHOAL_MANAGER_METRICS", value_name = "ADDR:PORT")]
     pub metrics_listen: Option<SocketAddr>,
-    /// Open connections that one address may have. Each agent needs two, so raise it for many nodes behind one NAT
+    /// Maximum open connections per source address. Each agent needs two, so raise it for many nodes behind
+    /// one NAT
     #[arg(
         long,
         env = "SHOAL_CONNECTIONS_PER_ADDRESS",
@@ -94,50 +95,50 @@ pub struct RunArgs {
         value_name = "COUNT"
     )]
     pub connections_per_address: std::num::NonZeroUsize,
-    /// Joins and certificate renewals per second. One address gets a tenth of them
+    /// Maximum joins and certificate renewals per second. One source address may use a tenth of this rate
     #[arg(long, env = "SHOAL_JOIN_RATE", default_value_t = 10, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     pub join_rate: u32,
 }
 
-/// Founding a cluster.
+/// Arguments of `init`.
 #[derive(Debug, Args)]
 pub struct InitArgs {
-    /// The daemon's own socket
+    /// Control socket options
     #[command(flatten)]
     pub socket: SocketArgs,
-    /// A manager that may hold a cluster already: if it answers, nothing is founded (repeatable)
+    /// Address of a manager that may already have a cluster; init fails if it responds (repeatable)
     #[arg(long = "peer", value_name = "ADDR:PORT")]
     pub peers: Vec<String>,
-    /// A label of this node (repeatable)
+    /// Set a label on this node (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// Address or interface by which the others reach this host
+    /// Address or interface to advertise to other nodes
     #[arg(long, value_name = "ADDR|IFACE")]
     pub advertise: Option<String>,
-    /// Found a cluster although this host belonged to one once
+    /// Initialize a cluster even if this host previously belonged to one
     #[arg(long)]
     pub reset: bool,
-    /// Rules of the cluster
+    /// Cluster network options
     #[command(flatten)]
     pub rules: RuleArgs,
 }
 
-/// Rules that a cluster is founded with, because changing them later moves no network that is there.
+/// Network settings to choose at `init`, because a later change does not affect existing networks.
 #[derive(Debug, Default, Args)]
 pub struct RuleArgs {
-    /// Where subnets of networks are taken from that name none (repeatable) [default: 10.128.0.0/9]
+    /// Address pool for networks that specify no subnet (repeatable) [default: 10.128.0.0/9]
     #[arg(long, value_name = "SUBNET")]
     pub address_pool: Vec<Subnet>,
-    /// Length of such a subnet's prefix [default: 20]
+    /// Prefix length of the subnets allocated from the pool [default: 20]
     #[arg(long, value_name = "BITS")]
     pub address_pool_prefix: Option<u8>,
-    /// Where nodes have their addresses of the overlay [default: 10.255.0.0/16]
+    /// Subnet for the nodes' overlay addresses [default: 10.255.0.0/16]
     #[arg(long, value_name = "SUBNET")]
     pub overlay_subnet: Option<Subnet>,
 }
 
 impl RuleArgs {
-    /// The rules: the defaults, but for what was given.
+    /// Returns the spec of a new cluster: the defaults, overridden by the given flags.
     #[must_use]
     pub fn spec(self) -> ClusterSpec {
         let default = ClusterSpec::default();
@@ -156,47 +157,47 @@ impl RuleArgs {
     }
 }
 
-/// Joining a cluster.
+/// Arguments of `join`.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// A manager of the cluster
+    /// Address of a manager of the cluster
     #[arg(value_name = "ADDR[:PORT]")]
     pub address: String,
-    /// The token
+    /// Join token options
     #[command(flatten)]
     pub token: TokenArgs,
-    /// A label of this node (repeatable)
+    /// Set a label on this node (repeatable)
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// Address or interface by which the others reach this host
+    /// Address or interface to advertise to other nodes
     #[arg(long, value_name = "ADDR|IFACE")]
     pub advertise: Option<String>,
-    /// Give up what this host was before
+    /// Discard this host's previous cluster membership
     #[arg(long)]
     pub reset: bool,
-    /// The daemon's own socket
+    /// Control socket options
     #[command(flatten)]
     pub socket: SocketArgs,
 }
 
-/// Leaving a cluster.
+/// Arguments of `leave`.
 #[derive(Debug, Args)]
 pub struct LeaveArgs {
-    /// Leave even though the other managers cannot be told
+    /// Leave even if the other managers cannot be notified
     #[arg(long)]
     pub force: bool,
-    /// The daemon's own socket
+    /// Control socket options
     #[command(flatten)]
     pub socket: SocketArgs,
 }
 
-/// Going on alone.
+/// Arguments of `recover`.
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
-    /// Demote all other managers, and give up what only they knew
+    /// Demote all other managers, and lose any changes that only they have stored
     #[arg(long)]
     pub force: bool,
-    /// The daemon's own socket
+    /// Control socket options
     #[command(flatten)]
     pub socket: SocketArgs,
 }
@@ -204,27 +205,27 @@ pub struct RecoverArgs {
 /// Arguments of `restore`.
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
-    /// A file that `shoal cluster backup` wrote
+    /// Backup file written by `shoal cluster backup`
     pub file: PathBuf,
-    /// Read the passphrase from the first line of this file, instead of asking for it
+    /// Read the passphrase from the first line of this file instead of prompting
     #[arg(long, value_name = "FILE")]
     pub passphrase_file: Option<PathBuf>,
     /// File with the age private key, for a backup that is encrypted to a public key
     #[arg(short, long, value_name = "FILE", conflicts_with = "passphrase_file")]
     pub identity: Option<PathBuf>,
-    /// Address or interface by which the others reach this host
+    /// Address or interface to advertise to other nodes
     #[arg(long, value_name = "ADDR|IFACE")]
     pub advertise: Option<String>,
-    /// Check the backup and this host, and change nothing
+    /// Check the backup and this host without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// The daemon's own socket
+    /// Control socket options
     #[command(flatten)]
     pub socket: SocketArgs,
 }
 
 impl RunArgs {
-    /// The manager's own state.
+    /// Returns the directory of the manager's Raft state.
     #[must_use]
     pub fn state_dir(&self) -> PathBuf {
         self.host.data_dir.join("manager")

@@ -1,5 +1,16 @@
-//! The daemon's life: waits for an order where it has no identity, takes part where it has one, and waits again when its
-//! membership ends.
+//! The daemon's lifecycle: startup, the local control socket, and joining and leaving a cluster.
+//!
+//! Without a stored identity, the daemon waits for `init`, `join` or `restore`. With autolock enabled, it
+//! waits for `unlock`. It then runs as a cluster member until one of these events occurs:
+//!
+//! | event | identity and Raft state | next step |
+//! | --- | --- | --- |
+//! | stop signal | kept | exit |
+//! | removal from the cluster | deleted | exit |
+//! | `leave` | deleted | wait for a command |
+//! | rejoin, such as `join --reset` | deleted | join that cluster |
+//! | `recover --force` | kept | resume as the only manager |
+//! | failed `init` or `join` | deleted | wait for a command |
 
 use std::fs;
 use std::net::SocketAddr;
@@ -37,25 +48,25 @@ use crate::restore;
 
 const LOCKED: &str = "this manager is locked: run `shoal-manager unlock`";
 
-/// The daemon cannot go on.
+/// An error that ends the daemon.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    /// A file or folder.
+    /// The data directory or the control socket cannot be used.
     #[error(transparent)]
     Folder(#[from] DataDirError),
     /// The identity on disk cannot be used.
     #[error(transparent)]
     Identity(#[from] HomeError),
-    /// The locked keys cannot be had.
+    /// The keyring cannot be unlocked.
     #[error(transparent)]
     Locked(#[from] SealError),
-    /// The membership does not start.
+    /// The manager failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// Health and metrics.
+    /// The health and metrics server failed to start.
     #[error(transparent)]
     Health(#[from] HealthError),
-    /// The log stopped while running.
+    /// Raft stopped with a fatal error.
     #[error("the log cannot go on: {0}")]
     Failed(String),
 }
@@ -69,7 +80,7 @@ impl Fatal for DaemonError {
     }
 }
 
-/// What the daemon stands on, whatever it is.
+/// The resources that live as long as the process, across cluster memberships.
 pub(crate) struct Daemon {
     pub(crate) args: RunArgs,
     pub(crate) home: Home,
@@ -77,43 +88,43 @@ pub(crate) struct Daemon {
     pub(crate) state: watch::Sender<DaemonState>,
     pub(crate) stop: CancellationToken,
     pub(crate) service: LocalService,
-    // Held for as long as the daemon runs.
+    // The data directory's lock, held until the daemon exits.
     _lock: fs::File,
 }
 
-/// An order that was taken while waiting, carried out as far as an identity.
+/// How a membership starts. In every case the identity already exists.
 pub(crate) enum Begin {
-    /// A new cluster that is not in any log yet.
+    /// Initialize a new cluster, which is not in any log yet.
     Found {
         founded: Box<Founded>,
         advertise: SocketAddr,
         answer: Answer<Outcome>,
     },
-    /// A member that is not in the Raft group yet.
+    /// Join the Raft group with a newly issued certificate.
     Join {
         member: Box<Member>,
         advertise: SocketAddr,
         pending: Pending,
     },
-    /// A member that was here before.
+    /// Resume an existing membership.
     Resume {
         member: Box<Member>,
         unlock: Option<UnlockKey>,
-        /// Whoever waits until its log is open.
+        /// Notified once the log is open, if a client is waiting for that.
         answer: Option<Answer<()>>,
     },
 }
 
-/// A join whose answer waits.
+/// A join request that has not received its response yet.
 pub(crate) struct Pending {
     pub(crate) answer: Answer<Outcome>,
     pub(crate) warnings: Vec<String>,
 }
 
-/// Runs until told to stop, removed, or unable to go on.
+/// Runs the daemon until `stop` is cancelled or the manager is removed from its cluster.
 ///
 /// # Errors
-/// When it cannot go on.
+/// Returns the fatal error that ended the daemon.
 pub async fn run(args: RunArgs, stop: CancellationToken) -> Result<Exit, DaemonError> {
     let state_dir = args.state_dir();
     make_dir(&args.host.data_dir)?;
@@ -237,7 +248,8 @@ impl Daemon {
         );
     }
 
-    /// An order to a daemon that waits. A locked one gives up its state only when it is told to in so many words.
+    /// Executes a command while the daemon is not a running member. A locked daemon accepts only `unlock` and
+    /// `leave --force`, so its state is never deleted implicitly.
     async fn carry_out(&self, order: Order) -> Option<Begin> {
         match (order, self.is_locked()) {
             (Order::Init(order, answer), false) => return self.founded(order, answer).await,
@@ -255,7 +267,7 @@ impl Daemon {
         None
     }
 
-    /// Serves the local socket until an order is carried out as far as an identity. None: told to stop.
+    /// Serves the control socket until a command yields an identity. Returns `None` on shutdown.
     async fn wait(&self, orders: &mut Orders) -> Option<Begin> {
         self.show_waiting();
         let closing = CancellationToken::new();
@@ -264,7 +276,8 @@ impl Daemon {
             .incoming()
             .take_until(closing.clone().cancelled_owned());
         let members: std::sync::Arc<dyn Members> = std::sync::Arc::new(Nobody);
-        // Ends when its last call is answered, which may be long after it stops taking new ones.
+        // The server runs until its last request completes, which may be long after it stops accepting new
+        // ones.
         tokio::spawn(
             Server::builder()
                 .layer(CallTableLayer::new(members))
@@ -307,7 +320,7 @@ impl Daemon {
         let advertise = self
             .advertise(order.advertise.as_deref())
             .map_err(|error| invalid(&error))?;
-        // What is here without an identity is left of a founding that was cut off.
+        // State without an identity is left over from an interrupted `init`.
         wipe_dir(&self.args.state_dir()).map_err(|error| internal(&error))?;
         let founded = Founded::new(&self.home, order).map_err(|error| match error {
             IdentityError::Network(error) => invalid(&error),
@@ -386,7 +399,7 @@ impl Daemon {
         Ok((member, advertise, warnings))
     }
 
-    /// The host's agent may be a member already: then of the same cluster, or it stands in the way.
+    /// Rejects the join if this host's agent is a member of a different cluster than the token's.
     fn check_same_cluster(&self, order: &JoinOrder) -> Result<(), Status> {
         let folder = &self.home.folder;
         let Some(here) = folder
@@ -399,7 +412,8 @@ impl Daemon {
         if roots.is_some_and(|roots| roots.contains(order.token.root())) {
             return Ok(());
         }
-        // Also with --reset: the agent runs tasks of that cluster, and only it can end them.
+        // `--reset` does not override this: the agent runs tasks of that cluster, and only the agent can stop
+        // them.
         Err(Status::failed_precondition(format!(
             "this host's agent is a member of cluster {}; the token is of the cluster with the authority {}: leave \
              the one first with `shoal-agent leave`",
@@ -468,7 +482,7 @@ fn waiting() -> DaemonState {
     }
 }
 
-/// Before there is a state, nobody has a standing.
+/// A membership lookup for the time before a state exists. Every identity is unknown.
 struct Nobody;
 
 impl Members for Nobody {
@@ -482,7 +496,7 @@ impl Members for Nobody {
     }
 }
 
-/// How long a peer may take to answer `init`.
+/// Connect timeout for the `--peer` checks of `init`.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 async fn check_silent(peer: &str) -> Result<(), Status> {

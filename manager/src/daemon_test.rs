@@ -20,7 +20,7 @@ use crate::testing::{House, free_address};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A whole daemon in this process.
+/// A complete daemon that runs inside the test process.
 struct Running {
     args: RunArgs,
     stop: CancellationToken,
@@ -93,7 +93,7 @@ impl Running {
         Ok(())
     }
 
-    /// Waits until the daemon says that it is in this state.
+    /// Waits until the daemon reports the given state.
     async fn until(&self, state: &str) -> wire::LocalStatusResponse {
         self.until_with(state, |_| true).await
     }
@@ -380,7 +380,7 @@ async fn a_manager_demoted_a_moment_ago_joins_again_before_it_has_noticed() {
 
 #[tokio::test]
 async fn a_request_with_an_unknown_field_is_refused() {
-    /// A `ListRequest` of a later release.
+    /// A `ListRequest` from a newer release, with a field that this release does not know.
     #[derive(Clone, PartialEq, prost::Message)]
     struct NewerRequest {
         #[prost(bool, tag = "99")]

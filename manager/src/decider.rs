@@ -1,5 +1,5 @@
-//! Takes a leader's steps on a thread of their own, and watches over them: a mistake in the decisions must not leave a
-//! manager that answers, leads, and decides nothing.
+//! Runs the leader's reconcile steps on a blocking thread, under a watchdog. A step that hangs or panics must
+//! not leave a leader that still serves requests but no longer makes decisions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,23 +15,25 @@ use tokio::task::JoinError;
 
 use crate::raft::RaftHandle;
 
-/// A step that takes longer is stuck. Swarm's number; the first look at 100,000 tasks takes a quarter of a second.
+/// A step that takes longer is considered stuck. The value is Swarm's; a first full pass over 100,000 tasks
+/// takes about 0.25 s.
 const STEP_DEADLINE: Duration = Duration::from_secs(30);
 
-/// What decides, with what it remembers from step to step.
+/// A reconcile function, which keeps its caches from step to step.
 pub type Decide = Box<dyn FnMut(&State, &Seen, Timestamp) -> Step + Send>;
 
-/// Decides for every leadership of this manager, one step at a time.
+/// Runs reconcile steps one at a time, across all leadership terms of this manager.
 pub struct Decider {
     make: Box<dyn Fn() -> Decide + Send>,
     deadline: Duration,
     decide: Option<Decide>,
-    /// Held by the thread of a step. One that is stuck cannot be ended, but gets no second beside it.
+    /// Held by the thread that runs a step. A stuck thread cannot be killed, so this lock keeps a second one
+    /// from starting.
     turn: Arc<Mutex<()>>,
 }
 
 impl Decider {
-    /// The core's decisions, each time with a fresh source of ids.
+    /// Creates a runner for the core's reconciler. Each new reconciler gets a new id source.
     #[must_use]
     pub fn of_core() -> Self {
         Self::new(STEP_DEADLINE, || {
@@ -49,15 +51,15 @@ impl Decider {
         }
     }
 
-    /// The next step looks at everything anew.
+    /// Drops the reconciler's caches, so that the next step does a full resync.
     pub(crate) fn forget(&mut self) {
         self.decide = None;
     }
 
-    /// One step. For as long as it is overdue, the leadership is offered to the other managers.
+    /// Runs one step. While the step is overdue, repeatedly tries to transfer leadership to another manager.
     ///
     /// # Errors
-    /// When it panicked; what it remembered is forgotten then.
+    /// Fails if the step panics. The next step then does a full resync.
     pub(crate) async fn step(
         &mut self,
         raft: &RaftHandle,

@@ -1,4 +1,4 @@
-//! A whole manager on a port of its own, for tests.
+//! Test fixture: a complete manager on its own loopback port.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -35,7 +35,7 @@ pub(crate) struct House {
     pub(crate) address: SocketAddr,
     pub(crate) home: Home,
     pub(crate) manager: Manager,
-    // Its other ends stay open while the manager runs.
+    // These channel ends must stay open while the manager runs.
     _state: watch::Sender<DaemonState>,
     _orders: Orders,
 }
@@ -99,7 +99,7 @@ impl House {
         }
     }
 
-    /// A manager of a new cluster.
+    /// Initializes a new cluster and returns its manager.
     pub(crate) async fn found() -> Self {
         let place = tempfile::tempdir().unwrap();
         let (home, address) = (home(&place, "first"), free_address());
@@ -117,13 +117,14 @@ impl House {
             .home
             .keep(&founded.credentials, &[address.to_string()])
             .unwrap();
-        // The leader's first write changes the cluster object, and would race with a test that changes it too.
+        // Wait for the leader's first write. It updates the cluster object and would conflict with a test
+        // that does the same.
         crate::raft::bed_test::eventually("the first node is numbered", || house.cluster().last_overlay > 0)
             .await;
         house
     }
 
-    /// Another manager of the same cluster, in the group.
+    /// Starts another manager and adds it to this cluster's Raft group.
     pub(crate) async fn joined(&self, name: &str) -> Self {
         let place = tempfile::tempdir().unwrap();
         let (home, address) = (home(&place, name), free_address());
@@ -140,7 +141,7 @@ impl House {
         house
     }
 
-    /// Asks another manager for a place in the group.
+    /// Joins the Raft group by sending a request to `through`.
     pub(crate) async fn enter(&self, through: &Self) {
         let channel = self.dial(through).await;
         let request = wire::JoinRaftRequest {
@@ -150,7 +151,7 @@ impl House {
         CaClient::new(channel).join_raft(request).await.unwrap();
     }
 
-    /// The same host with its identity and without its log.
+    /// Restarts the manager with its identity but without its log.
     pub(crate) async fn anew(self) -> Self {
         let credentials = copy(&self.manager.live.load());
         self.manager.stop().await;
@@ -202,7 +203,7 @@ impl House {
         self.write(group).await;
     }
 
-    /// As `node demote` asks for it; returns when the keeper has done it.
+    /// Requests a demotion as `node demote` does, and waits until the leader has completed it.
     pub(crate) async fn demote(&self, id: NodeId) {
         self.edit_node(id, |node| {
             node.plan.desired_role = shoal_proto::node::Role::Worker
@@ -217,9 +218,9 @@ impl House {
             .unwrap();
     }
 
-    /// As `node rm --force` leaves it: no node, and its id on the list of removed ones.
+    /// Deletes the node and records its id as removed, as `node rm --force` does.
     pub(crate) async fn remove(&self, id: NodeId) {
-        // The leader gives a new node its number meanwhile: then the group meets a conflict.
+        // Retry on conflict: the leader may concurrently assign a new node its overlay number.
         while let Some(node) = self.manager.machine.state().node(id).cloned() {
             let mut cluster = self.cluster();
             cluster.removed_nodes.push((id, system_now()));

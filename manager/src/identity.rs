@@ -1,6 +1,7 @@
-//! This manager's identity where it differs from any daemon's: founded with a new cluster, renewed in time.
+//! The manager-specific parts of identity handling: creating the first credentials of a new cluster, and
+//! renewing the certificate.
 //!
-//! Writes the identity folder and nothing else; what the cluster records of a key is the certificate authority's part.
+//! This module writes only to the identity directory. Recording keys in the cluster state is the CA's job.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,44 +25,45 @@ use tokio_util::sync::CancellationToken;
 use crate::ca::{Authority, AuthorityError, CsrError, PublicKey};
 use crate::clock::system_now;
 
-/// The identity cannot be made.
+/// An error in creating the identity of a new cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// A key.
+    /// A private key cannot be generated or parsed.
     #[error(transparent)]
     Key(#[from] KeyError),
-    /// The new authority.
+    /// The root CA cannot be created, or cannot sign.
     #[error(transparent)]
     Authority(#[from] AuthorityError),
-    /// Our own request, which cannot be.
+    /// The manager's own CSR is invalid. Should never happen.
     #[error(transparent)]
     Request(#[from] CsrError),
-    /// Our own certificate, which cannot be.
+    /// The manager's own certificate and key do not form valid credentials. Should never happen.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// No room for the first network in the address pools.
+    /// The address pools have no free subnet for the ingress network.
     #[error(transparent)]
     Network(#[from] SubnetError),
 }
 
-/// A cluster that exists on paper: its first objects, and its first manager's credentials.
+/// A new cluster that is not in the log yet: its initial objects and its first manager's credentials.
 #[derive(Debug)]
 pub struct Founded {
-    /// The manager's.
+    /// The first manager's credentials.
     pub credentials: Credentials,
-    /// The cluster.
+    /// The cluster object, which contains the root CA.
     pub cluster: Cluster,
-    /// Its first node, without its place in Raft.
+    /// The first node, still without its Raft membership.
     pub node: Node,
-    /// Its first network.
+    /// The ingress network.
     pub ingress: Network,
 }
 
 impl Founded {
-    /// A new cluster with this host as its first node and manager.
+    /// Creates a cluster with this host as its first node and manager.
     ///
     /// # Errors
-    /// When there are no random numbers, or the rules that were asked for leave no room for the first network.
+    /// Fails if the random number generator fails, or if the requested address pools have no free subnet for
+    /// the ingress network.
     pub fn new(home: &Home, order: &InitOrder) -> Result<Self, IdentityError> {
         let ingress = subnet::ingress(&order.spec)?;
         let now = system_now();
@@ -90,10 +92,10 @@ impl Founded {
         })
     }
 
-    /// The credentials once more: the manager uses one, the folder is given the other.
+    /// Copies the credentials. The running manager needs one copy and the identity directory another.
     ///
     /// # Errors
-    /// Never in practice: they were put together before.
+    /// Does not fail in practice, because the credentials were already validated.
     pub fn copy_credentials(&self) -> Result<Credentials, IdentityError> {
         let key = PrivateKey::from_der(&self.credentials.key().to_der())?;
         let (root, certificate) = (
@@ -103,7 +105,7 @@ impl Founded {
         Ok(Credentials::new(root, certificate, key)?)
     }
 
-    /// The first entry of the log.
+    /// Returns the changes of the cluster's first log entry.
     #[must_use]
     pub fn first_group(&self, raft_id: u64, addr: &str) -> Group {
         let mut node = self.node.clone();
@@ -119,7 +121,7 @@ impl Founded {
     }
 }
 
-/// The node of a cluster's first manager on this host, without its key.
+/// Returns the node object for a cluster's first manager on this host, without its key.
 pub(crate) fn first_node(home: &Home, id: NodeId) -> Node {
     let description = NodeDescription {
         hostname: home.hostname.clone(),
@@ -142,28 +144,32 @@ pub(crate) fn first_node(home: &Home, id: NodeId) -> Node {
     }
 }
 
-/// Gets fresh certificates from whoever can give them.
+/// A source of renewed certificates.
 #[async_trait::async_trait]
 pub trait Renewer: Send + Sync + 'static {
-    /// A fresh certificate for `key`, asked for as `current`.
+    /// Requests a new certificate for `key`, authenticating with `current`.
     async fn renew(&self, current: &Credentials, key: &PrivateKey) -> Result<Credentials, JoinError>;
 
-    /// Whether the cluster waits for a renewal that confirms its roots, or that this key is in use now.
+    /// Returns whether the cluster is waiting for a renewal that confirms this manager's roots, or its switch
+    /// to `key`.
     fn is_awaited(&self, key: Digest) -> bool;
 }
 
-/// A key that is safe on the disk and is to replace the one in use. Locked by whoever changes keys or certificate there, so
-/// that the certificate is always for a key that is kept.
+/// A private key that is durably stored and will replace the current one. Hold the lock while changing the
+/// keys or the certificate on disk, so that the stored certificate always matches a stored key.
 pub type NextKey = Arc<tokio::sync::Mutex<Option<PrivateKey>>>;
 
-/// The first wait after a renewal failed; doubled up to the longest.
+/// The first retry delay after a failed renewal. It doubles up to `RETRY_LONGEST`.
 const RETRY_FIRST: Duration = Duration::from_secs(5);
 const RETRY_LONGEST: Duration = Duration::from_secs(3_600);
-/// Between two looks at the clock and the roots.
+/// Interval between checks of whether a renewal is due.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
-/// Renews at half life and when the roots or the key change, until `stop`. A failure is retried, with growing waits while
-/// nothing presses; the old certificate stays in use.
+/// Renews the certificate at half its lifetime, and when the roots or the key change, until `stop` is
+/// cancelled.
+///
+/// After a failure the old certificate stays in use. Retries back off exponentially unless the renewal is
+/// urgent: the certificate has expired, a new key is pending, or the cluster is waiting for it.
 pub async fn keep_fresh(
     home: Home,
     live: LiveCredentials,
@@ -202,7 +208,8 @@ pub async fn keep_fresh(
     }
 }
 
-/// Other roots and another key are used only once they are written: the next renewal confirms them.
+/// Renews the certificate and writes it to disk. New roots or a new key are used only if the write succeeds,
+/// because the next renewal confirms them to the cluster.
 async fn renew(
     home: &Home,
     current: &Credentials,
@@ -219,7 +226,7 @@ async fn renew(
     Ok(next)
 }
 
-/// True when it is time to stop.
+/// Sleeps for `wait`. Returns true if `stop` was cancelled first.
 async fn sleep_or_stop(wait: Duration, stop: &CancellationToken) -> bool {
     tokio::select! {
         () = tokio::time::sleep(wait) => false,

@@ -1,6 +1,9 @@
-//! What the leader carries out beside the decisions about tasks: demotions, removals of drained nodes, what is left of
-//! removed stacks, and the clearing away of bytes and tokens that nobody may use any more. Level-triggered: a new leader
-//! goes on where the old one was.
+//! The leader's housekeeping loop, for work other than task scheduling. It demotes managers, removes drained
+//! nodes, drives stack deployments and removals, advances root CA rotation, and garbage-collects unused blobs
+//! and expired tokens.
+//!
+//! The loop is level-triggered: each pass derives its work from the state, so a new leader continues where
+//! the old one stopped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,18 +25,19 @@ use crate::leader::LeaderHandle;
 use crate::machine::StateMachine;
 use crate::raft::{MembershipError, RaftHandle};
 
-/// Between two looks when nothing changes: blobs and tokens end by time.
+/// Interval between passes while the state does not change. Blobs and tokens expire with time alone.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
-/// A pass visits every node and stack, so a burst of writes gets one pass in this time.
+/// Minimum interval between passes. A pass visits every node and stack, so a burst of writes is handled in
+/// one.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
-/// After something that did not come through.
+/// Retry delay after a failed pass.
 const RETRY: Duration = Duration::from_secs(1);
-/// A token past its time is remembered for so long, so that whoever uses it is told that it is too late.
+/// How long an expired token is kept, so that its user gets an "expired" error instead of "invalid".
 const TOKEN_GRACE_MS: u64 = 60 * 60 * 1_000;
-/// Blobs forgotten in one entry.
+/// Maximum number of blobs deleted in one log entry.
 const BLOBS_AT_ONCE: usize = 100;
 
-/// Runs until `stop`; works while this manager leads.
+/// Runs housekeeping whenever this manager is the leader, until `stop` is cancelled.
 pub async fn run(
     leader: LeaderHandle,
     raft: RaftHandle,
@@ -52,7 +56,7 @@ pub async fn run(
         let pause = match look(&leader, &raft, &machine.state()).await {
             Ok(()) => LOOK_AGAIN,
             Err(error) => {
-                // What stands in the way for an hour is told once.
+                // Log a persistent error only once.
                 if error != last {
                     tracing::warn!(error, "the keeper tries again");
                     last = error;
@@ -71,10 +75,10 @@ pub async fn run(
     }
 }
 
-/// Does what is due. What cannot be done now, such as a demotion without a quorum, holds up nothing else.
+/// Runs one pass. A failed job, such as a demotion that would lose quorum, does not block the others.
 async fn look(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let mut failed = Vec::new();
-    // Raft may have a member whose join was interrupted before its node object was written.
+    // An interrupted join can leave a Raft member that its node object does not record.
     let members = raft.members();
     for node in state.nodes() {
         let member = members.of_node(&node.id.text()).map(|member| member.raft_id);
@@ -104,7 +108,7 @@ async fn look_at_node(
         .as_ref()
         .map(|manager| manager.raft_id)
         .or(member);
-    // And one whose join failed has left its key behind.
+    // A failed join can also leave a manager key without a Raft member.
     if (number.is_some() || node.plan.keys.manager.is_some())
         && (node.plan.desired_role == Role::Worker || is_drained(state, node))
     {
@@ -130,7 +134,8 @@ async fn rotate_root(leader: &LeaderHandle, raft: &RaftHandle, state: &State) ->
     propose(leader, raft, group, "cluster ca --rotate".to_owned()).await
 }
 
-/// Each deployment is driven to an outcome and each removal to its end, whoever asked for it and went away.
+/// Drives each stack deployment and removal to completion, even if the client that started it has
+/// disconnected.
 async fn follow_stacks(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let mut ids = IdSource::from_entropy(rand::random());
     for stack in state.stacks() {
@@ -141,14 +146,16 @@ async fn follow_stacks(leader: &LeaderHandle, raft: &RaftHandle, state: &State) 
     Ok(())
 }
 
-/// Whether a node that is being removed may go. One that is down will never report that its tasks have stopped.
+/// Returns whether a node that is being removed can be deleted. A lost node's tasks are not waited for,
+/// because it will never report that they have stopped.
 fn is_drained(state: &State, node: &Node) -> bool {
     node.plan.removing_since.is_some()
         && (is_lost(node) || is_idle(state.tasks_on_node(node.id)))
         && needed_on(state, node.id).is_empty()
 }
 
-/// Out of Raft first, then out of the plan: the role says manager exactly while it is a member.
+/// Removes the manager from Raft first and updates its node afterwards, so that every Raft member keeps the
+/// manager role until it has left.
 async fn demote(
     leader: &LeaderHandle,
     raft: &RaftHandle,
@@ -161,7 +168,7 @@ async fn demote(
     };
     match removed {
         Ok(()) | Err(MembershipError::Unknown(_)) => {}
-        // The leadership was handed over, or the quorum would be lost: the next look tells.
+        // Leadership was transferred, or the removal would lose quorum. The next pass retries.
         Err(error) => return Err(format!("node {} is not demoted: {error}", node.id)),
     }
     let mut group = Group::new();
@@ -169,7 +176,8 @@ async fn demote(
     propose(leader, raft, group, format!("node demote {}", node.name())).await
 }
 
-/// The node once its manager is out of the group: that one's key opens nothing any more.
+/// Returns the node as it is after its manager has left the Raft group: a worker, with its manager keys
+/// revoked.
 #[must_use]
 pub fn demoted(node: &Node) -> Node {
     let mut next = node.clone();
@@ -180,7 +188,7 @@ pub fn demoted(node: &Node) -> Node {
     next
 }
 
-/// Takes a node out of the state and remembers that it was removed.
+/// Adds the changes that delete a node, record it as removed, and revoke its one-use tokens.
 pub fn forget(group: &mut Group, state: &State, node: &Arc<Node>, now: Timestamp) {
     group.delete(node.clone());
     if let Some(cluster) = state.cluster() {
@@ -193,7 +201,7 @@ pub fn forget(group: &mut Group, state: &State, node: &Arc<Node>, now: Timestamp
     }
 }
 
-/// Bytes that nothing has used for an hour, and tokens past their time.
+/// Deletes blobs that have been unused for an hour, and tokens that expired more than `TOKEN_GRACE_MS` ago.
 async fn clear_away(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result<(), String> {
     let now = leader.now();
     let (due, _) = state.blobs_to_forget(now);
@@ -233,7 +241,7 @@ async fn propose(
     let entry = leader
         .encode(&mut Proposal::new(leader.now(), cause, vec![group]))
         .map_err(|error| error.to_string())?;
-    // A conflict is no error: the next look sees what changed.
+    // A conflict is not an error, because the next pass sees the new state.
     raft.propose(entry)
         .await
         .map(drop)

@@ -1,7 +1,27 @@
-//! Drives the decisions while this manager leads: one step in flight, at once when idle, batched while busy.
+//! The leader loop. While this manager is the leader, it runs the core's reconciler and commits the resulting
+//! changes through Raft.
 //!
-//! Decides nothing. Starts only after an entry of its own term was applied; its cluster time is moved by the monotonic
-//! clock alone.
+//! ```text
+//! state + Seen --> reconcile step --> groups --> proposals --> Raft --> new state
+//!                       ^               |
+//!                       |               | none
+//!                       +---- wait <----+
+//!               (applied entry, agent report or timer)
+//! ```
+//!
+//! All decisions are made in `shoal-core`; this module supplies the inputs and writes the results. `Seen`
+//! holds the agent liveness and task progress that is not replicated, and starts empty in each term.
+//!
+//! Invariants:
+//!
+//! - Only one step is in flight, so each step sees the writes of the previous one. An idle leader reacts
+//!   immediately, and a busy one handles all accumulated changes in its next step.
+//! - The loop starts only after an entry of the current term has been applied, so the state includes all
+//!   committed entries.
+//! - Within a term, cluster time follows the monotonic clock.
+//!
+//! If a step panics or cannot be committed, the reconciler's caches are dropped and the next step does a full
+//! resync.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,31 +39,32 @@ use crate::decider::Decider;
 use crate::machine::{Reply, StateMachine};
 use crate::raft::{ProposeError, RaftHandle};
 
-/// Changes of one proposal of a step: small enough that an operator's write never waits long behind one.
+/// Maximum number of changes in one proposal, so that an operator's write never waits long behind a large
+/// step. A single group is never split.
 const CHUNK_CHANGES_MAX: usize = 250;
-/// Bytes of one proposal of a step, encoded; larger ones are halved.
+/// A chunk that cannot be encoded is halved until it has this many groups.
 const CHUNK_GROUPS_MIN: usize = 1;
-/// After a step that was not decided, or not accepted.
+/// Retry delay after a step panicked or could not be committed.
 const RETRY: Duration = Duration::from_millis(500);
-/// See [`rest_after`].
+/// The duration from which a step counts as slow. See [`rest_after`].
 const SLOW_STEP: Duration = Duration::from_millis(5);
 const REST_MAX: Duration = Duration::from_millis(250);
 /// Pruning visits every node, so it is not done in every step.
 const PRUNE_INTERVAL_MS: u64 = 5_000;
-/// Longest sleep: a step that was forgotten is made up for.
+/// Maximum sleep between steps, in case a wake-up was missed.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// What one leadership knows beyond the state.
+/// The in-memory state of one leadership term.
 #[derive(Debug)]
 struct Term {
     number: u64,
     clock: ClusterClock,
     seen: Seen,
-    /// When `seen` was last cleared of deleted nodes and tasks.
+    /// When deleted nodes and tasks were last pruned from `seen`.
     pruned_at: Timestamp,
 }
 
-/// The leadership of this manager, for whoever feeds it or reads its time.
+/// A handle to the leader loop, for recording agent reports, waking the loop and reading cluster time.
 #[derive(Debug, Clone)]
 pub struct LeaderHandle(Arc<Shared>);
 
@@ -53,12 +74,12 @@ struct Shared {
     term: Mutex<Option<Term>>,
     leads: watch::Sender<Option<u64>>,
     dirty: Notify,
-    /// Apart from what is dirty: every entry is acknowledged by every node, and seldom does a step wait for that.
+    /// Separate from `dirty`, because every node acknowledges every entry and a step rarely waits for that.
     acknowledged: Notify,
 }
 
 impl LeaderHandle {
-    /// A manager that does not lead yet.
+    /// Creates the handle of a manager that is not the leader yet.
     #[must_use]
     pub fn new(machine: Arc<StateMachine>) -> Self {
         let leads = watch::Sender::new(None);
@@ -71,7 +92,8 @@ impl LeaderHandle {
         }))
     }
 
-    /// Cluster time: this leadership's clock, or this host's where it does not lead.
+    /// Returns the cluster time. On a follower, this is the later of the host's clock and the newest
+    /// timestamp in the state.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         match self.lock().as_ref() {
@@ -85,13 +107,15 @@ impl LeaderHandle {
         self.0.machine.state().encode_entry(proposal)
     }
 
-    /// The term in which this manager leads and may decide; none while it does not.
+    /// Subscribes to the term in which this manager is the active leader. The value is `None` while it is
+    /// not.
     #[must_use]
     pub fn leads(&self) -> watch::Receiver<Option<u64>> {
         self.0.leads.subscribe()
     }
 
-    /// Feeds what was heard, at the leadership's time. None while this manager does not lead.
+    /// Runs `feed` with the leader's `Seen` and the current cluster time. Returns `None` if this manager is
+    /// not the leader.
     pub fn hear<R>(&self, feed: impl FnOnce(&mut Seen, Timestamp) -> R) -> Option<R> {
         let mut term = self.lock();
         let term = term.as_mut()?;
@@ -99,12 +123,13 @@ impl LeaderHandle {
         Some(feed(&mut term.seen, now))
     }
 
-    /// Something was heard that may ask for a decision: look soon.
+    /// Wakes the loop after a change to `Seen` that may need a decision.
     pub fn nudge(&self) {
         self.0.dirty.notify_one();
     }
 
-    /// A node has carried out newer assignments: look soon, if the last step waits for that.
+    /// Signals that a node has applied newer assignments. Wakes the loop only if the last step is waiting for
+    /// acknowledgements.
     pub fn acknowledged(&self) {
         self.0.acknowledged.notify_one();
     }
@@ -130,7 +155,8 @@ impl LeaderHandle {
         self.0.leads.send_replace(None);
     }
 
-    /// What was heard so far, and the time; progress of what is gone is forgotten on the way.
+    /// Returns a copy of `Seen` and the cluster time for the next step. Periodically prunes deleted nodes and
+    /// tasks.
     fn look(&self, state: &State) -> Option<(Seen, Timestamp)> {
         let mut term = self.lock();
         let term = term.as_mut()?;
@@ -147,7 +173,7 @@ impl LeaderHandle {
     }
 }
 
-/// Runs until `stop`: waits for leadership, decides while it lasts.
+/// Runs the leader loop during each term in which this manager is the leader, until `stop` is cancelled.
 pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut decider: Decider, stop: CancellationToken) {
     let mut leadership = raft.leadership();
     loop {
@@ -159,7 +185,7 @@ pub async fn run(handle: LeaderHandle, raft: RaftHandle, mut decider: Decider, s
         tracing::info!(term = number, "leads");
         handle.begin(number);
         let lost = async {
-            // Another term is another leadership, even of the same manager.
+            // A new term starts with new leader state, even if this manager is re-elected.
             let lost = leadership
                 .wait_for(|now| !now.may_decide() || now.term != number)
                 .await;
@@ -181,7 +207,7 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, decider: &m
     let machine = handle.0.machine.clone();
     let mut applied = machine.applied();
     while handle.is_term(number) {
-        // Seen before the state is read: what is applied from here on wakes the next look.
+        // Mark before reading the state, so that any later entry triggers another step.
         applied.mark_unchanged();
         let state = machine.state();
         let Some((mut seen, now)) = handle.look(&state) else {
@@ -194,7 +220,8 @@ async fn lead(handle: &LeaderHandle, raft: &RaftHandle, number: u64, decider: &m
         let step = match decider.step(raft, state, seen, now).await {
             Ok(step) => step,
             Err(error) => {
-                // Every manager would meet the same: this one goes on leading, so that an operator can take the cause away.
+                // Every manager would hit the same panic. Stay leader, so that an operator can remove the
+                // cause.
                 tracing::error!(%error, "a step was not decided; all is looked at anew");
                 tokio::time::sleep(RETRY).await;
                 continue;
@@ -222,7 +249,8 @@ async fn rest_after(step: Duration) {
     }
 }
 
-/// Until something changed, somebody nudged, or what the last step waits for has come.
+/// Waits for an applied entry, an explicit wake-up, or the time or acknowledgement that the last step is
+/// waiting for.
 async fn wait(handle: &LeaderHandle, applied: &mut watch::Receiver<u64>, step: &Step) {
     let pause = match step.wake_at {
         Some(at) => Duration::from_millis(at.ms_since(handle.now())).min(LOOK_AGAIN),
@@ -231,13 +259,13 @@ async fn wait(handle: &LeaderHandle, applied: &mut watch::Receiver<u64>, step: &
     tokio::select! {
         changed = applied.changed() => changed.expect("the machine outlives its leader"),
         () = handle.0.dirty.notified() => {}
-        // One that came while the step was decided is still there.
+        // `Notify` stores a permit, so an acknowledgement that arrived during the step is not lost.
         () = handle.0.acknowledged.notified(), if step.awaits_acks => {}
         () = tokio::time::sleep(pause) => {}
     }
 }
 
-/// Writes the groups in proposals of bounded size, in their order.
+/// Commits the groups in order, in proposals of bounded size.
 async fn carry_out(handle: &LeaderHandle, raft: &RaftHandle, groups: Vec<Group>) -> Result<(), ProposeError> {
     let cause = Cause::default();
     for chunk in chunks(groups) {
@@ -286,7 +314,8 @@ fn chunks(groups: Vec<Group>) -> Vec<Vec<Group>> {
     chunks
 }
 
-/// A conflict is no error: the object changed meanwhile, and the next step looks at it as it is now.
+/// Logs conflicts at debug level. A conflict only means that the object changed concurrently, and the next
+/// step sees its new version.
 fn log_conflicts(answer: &[u8]) {
     match rmp_serde::from_slice::<Reply>(answer) {
         Ok(reply) => {

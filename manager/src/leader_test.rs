@@ -1,4 +1,4 @@
-//! The leader's loop over a real log of one manager.
+//! Tests of the leader loop on a real Raft log.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -47,7 +47,8 @@ fn network(number: u64) -> Network {
     Network::new(id, None, spec)
 }
 
-/// Makes networks until there are ten: each step sees what the one before wrote.
+/// Returns a reconciler that creates one network per step until there are ten. It relies on each step seeing
+/// the previous step's write.
 fn ten_networks(steps: Arc<AtomicU64>) -> Decide {
     Box::new(move |state, _, _| {
         steps.fetch_add(1, Ordering::SeqCst);
@@ -181,7 +182,7 @@ async fn raft_commits_while_the_runtime_of_the_api_is_blocked() {
         .unwrap();
     raft.initialize("n", "127.0.0.1:1").await.unwrap();
     eventually("it leads", || raft.leadership_now().may_decide()).await;
-    // This test has one thread, and the loop never yields it.
+    // Block the test's only thread without yielding, so that only Raft's own runtime can make progress.
     let (mut proposal, began) = (
         std::pin::pin!(raft.propose(Vec::new())),
         std::time::Instant::now(),

@@ -1,6 +1,5 @@
-//! The state that the log drives: one consistent moment for every reader, and the newest events for those who watch.
-//!
-//! Decides nothing: what an entry does is `State::apply`.
+//! The Raft state machine. Applies log entries with `State::apply`, publishes each result as an immutable
+//! snapshot for readers, and keeps the newest events in a ring buffer for watchers.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -14,18 +13,18 @@ use tokio::sync::watch;
 
 use crate::raft::{Frozen, Machine, MachineError};
 
-/// What became of a proposal, for whoever proposed it.
+/// The result of applying a proposal, which is returned to the proposer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply {
     /// The entry's index in the log.
     pub index: u64,
-    /// Per group, in the order of the proposal.
+    /// The result of each group, in the order of the proposal.
     pub results: Vec<GroupResult>,
-    /// Whether this is the first answer of an earlier call with the same request id.
+    /// Whether this is the cached result of an earlier proposal with the same request id.
     pub repeated: bool,
 }
 
-/// The state of this manager.
+/// This manager's replica of the cluster state.
 pub struct StateMachine {
     state: ArcSwap<State>,
     ring: Mutex<Ring>,
@@ -45,7 +44,7 @@ impl Default for StateMachine {
 }
 
 impl StateMachine {
-    /// An empty state at index 0.
+    /// Creates an empty state at index 0.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -55,43 +54,44 @@ impl StateMachine {
         }
     }
 
-    /// The state as it is now.
+    /// Returns a snapshot of the current state.
     #[must_use]
     pub fn state(&self) -> Arc<State> {
         self.state.load_full()
     }
 
-    /// The index of the newest applied entry; changes with every entry.
+    /// Subscribes to the index of the last applied entry.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.subscribe()
     }
 
-    /// What happened after `index`, as far as it is of interest.
+    /// Returns the events after `index` that match `interest`.
     #[must_use]
     pub fn since(&self, index: u64, interest: &Interest) -> Since {
         self.ring().since(index, interest)
     }
 
-    /// All that happened after `index`, and up to where nothing is missing; none where all is to be looked at anew.
+    /// Returns the newest index and all events after `index`. Returns `None` if the buffer does not cover
+    /// `index`, in which case the caller must resync.
     #[must_use]
     pub fn all_since(&self, index: u64) -> Option<(u64, Entries)> {
         self.ring().all_since(index)
     }
 
-    /// From here on nothing of what happened is forgotten.
+    /// Returns the oldest index after which the buffer still has all events.
     #[must_use]
     pub fn oldest(&self) -> u64 {
         self.ring().oldest()
     }
 
-    /// The time of the entry at `index`, while its events are kept.
+    /// Returns the timestamp of the entry at `index`, if its events are still buffered.
     #[must_use]
     pub fn time_of(&self, index: u64) -> Option<Timestamp> {
         self.ring().time_of(index)
     }
 
-    /// The time up to which events were discarded. Zero if none were.
+    /// Returns the time up to which events have been discarded, or zero if none have been.
     #[must_use]
     pub fn discarded_until(&self) -> Timestamp {
         self.ring().discarded_until()

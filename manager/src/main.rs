@@ -1,4 +1,5 @@
-//! Starts the program: reads the command line, runs the daemon or hands an order to it, turns the end into an exit code.
+//! Entry point of `shoal-manager`. Runs the daemon, or sends a command to a running daemon over its control
+//! socket.
 
 use std::process::ExitCode;
 
@@ -16,7 +17,7 @@ use shoal_manager::config::{
 use shoal_manager::{daemon, overlay};
 use shoal_proto::cluster_backup::{self, KeyFiles};
 
-/// A state is made of very many small objects, which are copied and let go with every change.
+/// The state consists of very many small objects, and every change allocates and frees some of them.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
@@ -48,7 +49,7 @@ async fn carry_out(cli: Cli) -> anyhow::Result<ExitCode> {
 async fn run(args: RunArgs) -> ExitCode {
     // openraft logs an error for every peer that stops. The manager logs the consequences itself.
     log_to_stderr("info,openraft=off");
-    // Whatever is written from here on is nobody else's to read.
+    // Make all files that the daemon creates private to its user.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     let stop = stopped_by_signal("stopping");
     exit_code(Kind::Manager, daemon::run(args, stop).await)
@@ -144,7 +145,7 @@ async fn unlock(args: &SocketArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// One line of standard input; a terminal asks for it and does not show it.
+/// Reads one line from standard input. On a terminal, prints `prompt` and disables echo.
 fn read_secret(prompt: &str) -> std::io::Result<String> {
     let (input, mut key) = (std::io::stdin(), String::new());
     let Ok(usual) = tcgetattr(&input) else {

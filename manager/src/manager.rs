@@ -1,7 +1,8 @@
-//! One membership of this manager, from its start to its end: identity first, then log, Raft, API, local socket; stopped in
-//! the reverse order.
+//! A running manager, for the duration of one cluster membership.
 //!
-//! Wires components together and watches for the end of the membership; decides nothing of the cluster's.
+//! Wires the components together. Given an identity, it opens the Raft log and then starts the API on the TLS
+//! port and the local socket, the leader loop, housekeeping, autolock and certificate renewal. Shutdown stops
+//! these before it stops Raft.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -41,76 +42,76 @@ use crate::raft::{self, OpenError, ProposeError, RaftConfig, RaftHandle, RaftRun
 use crate::recovery;
 use crate::watchman::watchman;
 
-/// How long open calls may take to end when the manager stops.
+/// How long shutdown waits for each server or background task before it aborts it.
 const DRAIN: Duration = Duration::from_secs(5);
-/// Streams one connection may carry at once.
+/// Maximum number of concurrent HTTP/2 streams per connection.
 const STREAMS_MAX: u32 = 1_024;
-/// Bytes of one call's headers.
+/// Maximum size of a request's headers.
 const HEADERS_MAX_BYTES: u32 = 16 * 1_024;
-/// A silent connection is probed this often, and given up after as long again.
+/// HTTP/2 keep-alive interval, and also the timeout for the ping's response.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
-/// What a membership needs of the host.
+/// The host-specific configuration of a manager.
 #[derive(Debug, Clone)]
 pub struct ManagerConfig {
-    /// Where others connect.
+    /// The listen address of the TLS server.
     pub listen: SocketAddr,
-    /// The limits on those connections.
+    /// Limits on incoming connections.
     pub limits: AcceptLimits,
-    /// Certificate requests per second.
+    /// Maximum number of certificate requests per second.
     pub join_rate: u32,
-    /// The log's directory.
+    /// The directory of the Raft log and snapshots.
     pub state_dir: PathBuf,
-    /// The identity folder.
+    /// The store of this manager's key and certificate.
     pub home: Home,
-    /// The daemon's own socket.
+    /// The daemon's control socket.
     pub socket: Socket,
-    /// Opens a log that is locked.
+    /// The unlock key, required if autolock is enabled.
     pub unlock: Option<UnlockKey>,
 }
 
-/// A manager cannot start.
+/// An error in starting a manager or initializing a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The log.
+    /// The Raft log cannot be opened.
     #[error(transparent)]
     Log(#[from] OpenError),
-    /// The port.
+    /// The listen address cannot be bound.
     #[error("cannot listen on {address}: {source}")]
     Listen {
-        /// Where.
+        /// The listen address.
         address: SocketAddr,
-        /// Why not.
+        /// The error from `bind`.
         source: std::io::Error,
     },
-    /// The first entry.
+    /// Raft could not be initialized, or did not commit the first entry.
     #[error("the cluster could not be founded: {0}")]
     Found(#[from] ProposeError),
-    /// The first entry, refused.
+    /// The first entry could not be encoded, or the state machine rejected it.
     #[error("the cluster could not be founded: {0}")]
     FirstEntry(String),
-    /// Going on alone.
+    /// Recovery from quorum loss failed.
     #[error("the recovery did not come through, and is tried again at the next start: {0}")]
     Recovery(#[source] std::io::Error),
-    /// Making the identity.
+    /// The identity cannot be created.
     #[error(transparent)]
     Identity(#[from] crate::identity::IdentityError),
-    /// Writing it.
+    /// The identity cannot be written to disk.
     #[error(transparent)]
     Home(#[from] HomeError),
 }
 
-/// A manager that takes part.
+/// A running manager: its Raft instance, gRPC servers and background tasks.
 pub struct Manager {
-    /// Who it is.
+    /// The cluster and node that its certificate names.
     pub identity: Identity,
-    /// Its credentials.
+    /// The current credentials, which are replaced on renewal.
     pub live: LiveCredentials,
-    /// Its log.
+    /// The handle to its Raft instance.
     pub raft: RaftHandle,
-    /// Its state.
+    /// Its replica of the cluster state.
     pub machine: Arc<StateMachine>,
-    /// Its certificate authority, while it leads.
+    /// The CA service, which signs only while this manager is the leader.
     pub ca: CaService,
     config: ManagerConfig,
     tasks: Tasks,
@@ -130,10 +131,10 @@ struct Tasks {
 }
 
 impl Manager {
-    /// Opens the log and the doors, and takes part in what is in the log.
+    /// Opens the Raft log, completes a pending recovery, and starts the servers and background tasks.
     ///
     /// # Errors
-    /// When the log cannot be opened or the port is taken.
+    /// Fails if the port is in use, the log cannot be opened, or the recovery fails.
     pub async fn start(
         config: ManagerConfig,
         credentials: Credentials,
@@ -176,7 +177,8 @@ impl Manager {
         Ok(manager)
     }
 
-    /// The group is this manager alone: tells the state so, once that holds all of the log.
+    /// Completes a recovery from quorum loss. Waits until the whole log is applied, then records in the state
+    /// that this is the only manager.
     async fn recover(&self) -> std::io::Result<()> {
         let mut leadership = self.raft.leadership();
         let leads = leadership.wait_for(raft::Leadership::may_decide).await.map(drop);
@@ -261,7 +263,7 @@ impl Manager {
         ));
     }
 
-    /// The doors for operators and agents, and what works behind them while this manager leads.
+    /// Creates the API for operators and agents, and spawns the leader and housekeeping loops.
     fn open_api(&mut self, peers: Peers) -> Api {
         let stop = self.tasks.stop.clone();
         let (raft, machine) = (self.raft.clone(), self.machine.clone());
@@ -289,10 +291,11 @@ impl Manager {
         self.tasks.running.push(tokio::spawn(task));
     }
 
-    /// Makes this manager the first of a new cluster, which exists once the first entry is written.
+    /// Initializes a new cluster with this manager as its only Raft member. The cluster exists once the first
+    /// entry is committed.
     ///
     /// # Errors
-    /// When the log does not take it.
+    /// Fails if the first entry cannot be committed.
     pub async fn found(&self, founded: &Founded, advertise: &str) -> Result<(), StartError> {
         let node = self.identity.subject.id();
         self.raft.initialize(&node, advertise).await?;
@@ -316,16 +319,17 @@ impl Manager {
         Ok(())
     }
 
-    /// What this manager's own state says of it.
+    /// Returns this manager's membership state according to its local state.
     #[must_use]
     pub fn standing(&self) -> Standing {
-        // In this order: a key goes out of use before a state forgets it.
+        // Load the state before the credentials. A key goes out of use before the state drops it, so this
+        // order cannot pair an old key with a newer state.
         let (state, own) = (self.machine.state(), self.live.load());
         let shown = own.certificate();
         standing_so_far(&state, &self.identity, &shown.key(), shown.signed_at())
     }
 
-    /// Why this manager cannot take part in the cluster's decisions. Any entry fails `/healthz`.
+    /// Returns the reasons why this manager cannot take part in consensus. `/healthz` fails if there are any.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
         let no_quorum = self
@@ -341,7 +345,7 @@ impl Manager {
         no_quorum.into_iter().chain(full).collect()
     }
 
-    /// host:port of every manager the state knows.
+    /// Returns the `host:port` of every manager in the state.
     #[must_use]
     pub fn managers(&self) -> Vec<String> {
         let state = self.machine.state();
@@ -352,7 +356,7 @@ impl Manager {
             .collect()
     }
 
-    /// host:port by which the others reach this manager, as the state knows it.
+    /// Returns this manager's advertised `host:port`, as recorded in the state.
     #[must_use]
     pub fn own_address(&self) -> Option<String> {
         let state = self.machine.state();
@@ -360,7 +364,8 @@ impl Manager {
         node.plan.manager.as_ref().map(|manager| manager.addr.clone())
     }
 
-    /// Stops: hands over the leadership, closes the doors, ends what runs, closes the log.
+    /// Shuts down gracefully: transfers leadership, stops the servers and background tasks, and then stops
+    /// Raft.
     pub async fn stop(self) {
         if self.raft.leadership().borrow().am_leader()
             && let Some(next) = self.raft.hand_over().await
@@ -381,7 +386,7 @@ impl Manager {
 type Guarded = tower::layer::util::Stack<CallTableLayer, tower::layer::util::Identity>;
 type Layered = Server<tower::layer::util::Stack<ForwardLayer, Guarded>>;
 
-/// Who may call first, then where it is answered.
+/// Returns a server builder with the middleware stack: authorization first, then forwarding to the leader.
 fn door(members: &Arc<dyn Members>, limits: AcceptLimits, forward: ForwardLayer) -> Layered {
     Server::builder()
         .max_connection_age(limits.max_age)

@@ -161,7 +161,7 @@ async fn a_second_manager_joins_the_group_and_leaves_it_again() {
     assert_eq!(first.manager.raft.members().voters.len(), 1);
     let key = second.manager.live.load().certificate().key();
     let state = first.manager.machine.state();
-    // No agent there: the host is a node no more.
+    // The host has no agent, so its node is removed along with its manager.
     assert_eq!(
         standing(&state, &second.manager.identity, &key),
         Standing::Removed
@@ -179,7 +179,7 @@ async fn a_manager_that_begins_anew_takes_the_place_of_its_first_try() {
     let third = first.joined("third").await;
     let before = third.manager.raft.id();
     let node = third.manager.identity.node().unwrap();
-    // The answer was lost, and with it the log: a new one comes with a new number.
+    // Simulate a join that lost its response and then its log. The new log has a new Raft id.
     let third = third.anew().await;
     let now = third.manager.raft.id();
     assert_ne!(now, before);
@@ -190,7 +190,7 @@ async fn a_manager_that_begins_anew_takes_the_place_of_its_first_try() {
     third.enter(&first).await;
     let voters = numbers(&first);
     assert!(voters.contains(&now) && !voters.contains(&before), "{voters:?}");
-    // And where the node was never written, a demotion takes it out all the same.
+    // A demotion removes the Raft member even if the node object never recorded the membership.
     first.edit_node(node, |node| node.plan.manager = None).await;
     first.demote(node).await;
     let out = async {
@@ -285,7 +285,7 @@ async fn the_agent_of_a_managers_host_is_the_same_node() {
     house.manager.stop().await;
 }
 
-/// The same identity and key, in a certificate that ended long ago.
+/// Returns credentials for the same identity and key, with a certificate that expired long ago.
 fn expired(authority: &Authority, current: &Credentials) -> Credentials {
     let long_ago = shoal_proto::time::Timestamp::from_ms(system_now().as_ms() - 400 * DAY_MS);
     let public = PublicKey::from_request(&current.key().request().unwrap()).unwrap();
@@ -374,7 +374,8 @@ async fn a_recovery_that_was_ordered_is_carried_out_at_the_next_start_even_with_
     second.manager.stop().await;
 }
 
-/// A renewal over a new connection; none where either end does not believe the other.
+/// Renews over a new connection. Returns `None` if that fails, for example because one side does not trust
+/// the other.
 async fn renewed(house: &House, current: &Credentials) -> Option<Credentials> {
     let (live, expect) = (
         LiveCredentials::new(copy(current)),
@@ -405,7 +406,7 @@ async fn a_new_root_waits_for_each_node_in_each_stage_and_then_the_old_one_admit
     };
     for step in ["step 1", "step 2"] {
         eventually(step, || stands_at(step)).await;
-        // An answer that is lost counts for nothing.
+        // A renewal with a lost response does not count as a confirmation.
         renewed(&house, &worker).await.unwrap();
         worker = renewed(&house, &worker).await.unwrap();
         assert!(stands_at(step));
@@ -418,7 +419,7 @@ async fn a_new_root_waits_for_each_node_in_each_stage_and_then_the_old_one_admit
     .await;
     assert_eq!(*renewed(&house, &worker).await.unwrap().roots(), only_new);
     assert_eq!(*house.home.load().unwrap().unwrap().credentials.roots(), only_new);
-    // It believes the managers; they do not believe it.
+    // The operator trusts both roots, but the managers no longer trust its certificate.
     let both = Roots::from_pem(&(old.root().to_pem() + &next.root().to_pem()))
         .unwrap()
         .unwrap();

@@ -1,4 +1,4 @@
-//! The doors while the leadership moves: nothing acknowledged is lost, nothing that runs is restarted.
+//! Tests of the API during leader failover: acknowledged writes survive, and running tasks are not restarted.
 
 use shoal_proto::identity::Role;
 use shoal_proto::wire;
@@ -81,7 +81,7 @@ async fn a_new_leader_goes_on_with_what_runs_and_answers_through_any_manager() {
     agent.report(&task, wire::TaskState::Running).await;
     assert_eq!(agent.assigned().await.tasks[0].task.clone().unwrap().id, task);
 
-    // The same client, by whichever manager; a repeat under the same id is carried out once.
+    // The client switches to the remaining follower. A retry with the same request id is executed only once.
     let mut other = ControlClient::new(channel(&houses[1 - leader], &operator).await);
     let one = other
         .create_service(create(2, named("api")))
@@ -112,7 +112,7 @@ async fn without_a_quorum_writes_and_fresh_reads_are_refused_and_stale_ones_answ
         .await
         .unwrap();
     let mut control = ControlClient::new(channel(&second, &operator).await);
-    // Passed on to the leader, in pieces.
+    // The follower forwards the streamed chunks to the leader.
     let chunks = (0..3)
         .map(|_| wire::BlobChunk {
             bytes: vec![1; 300_000],

@@ -1,8 +1,14 @@
-//! Errors of the rooms behind the door, as gRPC statuses: one place that chooses the codes.
+//! Converts internal errors to gRPC statuses, so that all handlers use the same codes.
 //!
-//! - `NotFound`: what was named is not there. `AlreadyExists`: the name or port is used. `InvalidArgument`: the request
-//!   itself is wrong. `FailedPrecondition`: not in this state of things. `Aborted`: it changed since it was read.
-//! - `ResourceExhausted`: over a limit, or no room on the disk. `Unavailable`: nobody leads; try again.
+//! | code | meaning |
+//! | --- | --- |
+//! | `NotFound` | The named object does not exist. |
+//! | `AlreadyExists` | The name or port is in use. |
+//! | `InvalidArgument` | The request itself is invalid. |
+//! | `FailedPrecondition` | The current state does not allow the request. |
+//! | `Aborted` | The object has changed since it was read. |
+//! | `ResourceExhausted` | A limit is exceeded, or a disk is full. |
+//! | `Unavailable` | There is no leader. The client should retry. |
 
 use shoal_core::plan::{Ground, Refused};
 use shoal_core::state::{Conflict, EncodeError, ObjectKey, State};
@@ -11,7 +17,7 @@ use tonic::Status;
 
 use crate::raft::{MembershipError, ProposeError, ReadError};
 
-/// Of an order that the core refuses.
+/// Converts the error of a request that the core rejected.
 pub(crate) fn refused(error: impl Into<Refused>) -> Status {
     let Refused { ground, words } = error.into();
     match ground {
@@ -25,7 +31,8 @@ pub(crate) fn refused(error: impl Into<Refused>) -> Status {
     }
 }
 
-/// Of a guard that did not hold, with the names that operators know beside the ids.
+/// Converts a failed guard. The message of an in-use conflict includes the objects' names as well as their
+/// ids.
 pub(crate) fn conflict_in(state: &State, found: &Conflict) -> Status {
     match found {
         Conflict::Referenced { key, by } => Status::failed_precondition(format!(
@@ -42,7 +49,7 @@ pub(crate) fn conflict_in(state: &State, found: &Conflict) -> Status {
     }
 }
 
-/// `service web (ID)`.
+/// Formats an object as `service web (ID)`, or as `service ID` if it has no known name.
 fn named(state: &State, key: &ObjectKey) -> String {
     let name = match key {
         ObjectKey::Node(id) => state.node(*id).map(|node| node.name().into_owned()),
@@ -64,7 +71,7 @@ fn named(state: &State, key: &ObjectKey) -> String {
     }
 }
 
-/// Of an entry that was not written.
+/// Converts the error of a failed Raft proposal.
 pub(crate) fn propose(error: &ProposeError) -> Status {
     let text = error.to_string();
     match error {
@@ -78,7 +85,8 @@ pub(crate) fn propose(error: &ProposeError) -> Status {
     }
 }
 
-/// Of a request that is refused at once, because the quorum has been lost for longer than an election takes.
+/// Returns the status for a request that fails immediately, because quorum has been lost for longer than an
+/// election takes.
 pub(crate) fn quorum_lost(error: &ProposeError) -> Status {
     let mut status = Status::unavailable(format!(
         "{error}. Tasks keep running, but those of a dead node are not replaced and still get requests. Start \
@@ -91,12 +99,12 @@ pub(crate) fn quorum_lost(error: &ProposeError) -> Status {
     status
 }
 
-/// Of a read that cannot be answered here and now.
+/// Converts the error of a failed linearizable read.
 pub(crate) fn read(error: &ReadError) -> Status {
     Status::unavailable(error.to_string())
 }
 
-/// Of a proposal that cannot be an entry.
+/// Converts the error of a proposal that cannot be encoded as a log entry.
 pub(crate) fn encode(error: &EncodeError) -> Status {
     match error {
         EncodeError::Limit(limit) => Status::resource_exhausted(limit.to_string()),
@@ -105,12 +113,12 @@ pub(crate) fn encode(error: &EncodeError) -> Status {
     }
 }
 
-/// Of a request for a feature that the cluster's level lacks.
+/// Returns the status for a request that needs a feature above the cluster's level.
 pub(crate) fn level(addition: &Addition) -> Status {
     Status::failed_precondition(level::upgrade_needed(addition.feature, addition.level))
 }
 
-/// Of a change of the managers.
+/// Converts the error of a Raft membership change.
 pub(crate) fn membership(error: &MembershipError) -> Status {
     let text = error.to_string();
     match error {

@@ -1,4 +1,5 @@
-//! `key=value` filters of lists: several values of one key are alternatives, several keys must all hold.
+//! `key=value` filters of list requests. Values of the same key are ORed, except for labels. Different keys
+//! are ANDed.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +9,15 @@ use tonic::Status;
 
 use super::refs::is_part;
 
-/// Filters of one call.
+/// Maximum number of filters in a request.
 const FILTERS_MAX: usize = 100;
 
-/// The filters of one call, known keys only.
+/// The validated filters of one request, grouped by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Filters(BTreeMap<&'static str, Vec<String>>);
 
 impl Filters {
-    /// Reads them. `keys` are those that this list knows.
+    /// Parses `key=value` strings. Rejects any key that is not in `keys`.
     pub(crate) fn parse(filters: &[String], keys: &[&'static str]) -> Result<Self, Status> {
         if filters.len() > FILTERS_MAX {
             let text = format!("{} filters: at most {FILTERS_MAX} are taken", filters.len());
@@ -39,7 +40,7 @@ impl Filters {
         Ok(Self(by_key))
     }
 
-    /// Whether nothing was asked under `key`, or one of its values fits.
+    /// Returns whether there is no filter on `key`, or `fits` accepts one of its values.
     pub(crate) fn holds(&self, key: &str, fits: impl FnMut(&str) -> bool) -> bool {
         match self.0.get(key) {
             None => true,
@@ -47,18 +48,19 @@ impl Filters {
         }
     }
 
-    /// As [`Self::holds`], for a name: its beginning is enough, case does not count. As in Swarm.
+    /// Like [`Self::holds`], for a name. Matches a case-insensitive prefix, as Swarm does.
     pub(crate) fn holds_name(&self, key: &str, name: &str) -> bool {
         let folded = fold_name(name);
         self.holds(key, |value| folded.starts_with(&fold_name(value)))
     }
 
-    /// As [`Self::holds`], for an id: its beginning or end is enough.
+    /// Like [`Self::holds`], for an id. Matches a prefix or a suffix.
     pub(crate) fn holds_id(&self, id: &str) -> bool {
         self.holds("id", |value| is_part(id, value))
     }
 
-    /// As [`Self::holds`], for labels: `label=key` or `label=key=value`; unlike other keys, all must hold.
+    /// Like [`Self::holds`], for `label=key` and `label=key=value`. Unlike other filters, all label filters
+    /// must match.
     pub(crate) fn holds_labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         let wanted = self.0.get(key).map(Vec::as_slice).unwrap_or_default();
         wanted.iter().all(|filter| match filter.split_once('=') {
@@ -67,12 +69,12 @@ impl Filters {
         })
     }
 
-    /// All values under `key`.
+    /// Returns the values given for `key`.
     pub(crate) fn values(&self, key: &str) -> &[String] {
         self.0.get(key).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Refuses a value that can never hold.
+    /// Rejects any value of `key` that is not in `known`, because it could never match.
     pub(crate) fn only(&self, key: &str, known: &[&str]) -> Result<(), Status> {
         match self
             .values(key)

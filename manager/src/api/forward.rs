@@ -1,7 +1,9 @@
-//! Any manager serves any request: what only the leader can answer is passed on to it, as it came, with its caller.
+//! Request forwarding. Any manager accepts any request; a follower proxies those that need the leader,
+//! unchanged and with the caller's identity in a header.
 //!
-//! The call table has let the caller through before, and the leader's call table judges it again: this manager lends
-//! nobody its own rights. One hop only: a call that was passed on once is refused rather than passed on again.
+//! The follower authorizes the request first, and the leader authorizes it again as the original caller, so
+//! forwarding never grants the follower's own permissions. A request is forwarded at most once. If it arrives
+//! at a manager that is no longer the leader, it fails with `Unavailable`.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -24,17 +26,17 @@ use super::metrics::REQUEST_DURATION;
 use crate::machine::StateMachine;
 use crate::raft::{Dial, Leadership, Manager, RaftHandle};
 
-/// How long a call waits for a leader to be known. Longer than an election takes.
+/// How long a request waits for a leader to be known. Longer than an election takes.
 const LEADER_WAIT: Duration = Duration::from_secs(4);
-/// Largest request of those that may say `stale`.
+/// Maximum size of a read request. The body is buffered to check its `stale` field.
 const READ_BYTES_MAX: usize = 64 * 1024;
-/// In the metadata of every answer to an operator: host:port of all managers, with commas between, so that a workstation
-/// finds the cluster when the manager it knew is gone.
+/// Response metadata key for the comma-separated `host:port` of all managers. It lets a client find the
+/// cluster after the manager that it knew is gone.
 const MANAGERS: &str = "shoal-managers";
-/// Bytes before the message in a gRPC frame: a flag and a length.
+/// Length of the gRPC frame header: a compression flag and the message length.
 const FRAME_HEAD_BYTES: usize = 5;
 
-/// Reaches the leader. Clones are the same.
+/// Forwards requests to the leader. Clones share their state.
 #[derive(Clone)]
 pub struct Forwarding(Arc<Shared>);
 
@@ -43,29 +45,30 @@ struct Shared {
     machine: Arc<StateMachine>,
     dial: Arc<dyn Dial>,
     channel: Mutex<Option<(Manager, Option<Digest>, Channel)>>,
-    /// Since when this manager may lack entries: it knows no leader, or has no room for more. None while all is well.
+    /// The time since which this manager may be missing log entries, because it knows no leader or its disk
+    /// is full. `None` if neither is the case.
     behind_since: Mutex<Option<Instant>>,
 }
 
-/// What becomes of a method on a manager that does not lead.
+/// How a follower handles a gRPC method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Rule {
-    /// Answered here.
+    /// Handle locally.
     Here,
-    /// Passed on.
+    /// Forward to the leader over the shared connection.
     Leader,
-    /// Passed on over a connection of its own: it carries bytes for as long as somebody wants them, and one who takes them
-    /// slowly must hold up nobody else.
+    /// Forward over a dedicated connection. These methods stream data indefinitely, and a slow reader must
+    /// not block other requests.
     Apart,
-    /// Passed on, unless field 1 of the request, `stale`, is set.
+    /// Forward unless `stale`, field 1 of the request, is set.
     UnlessField1,
-    /// Passed on, unless field 2 of the request, `stale`, is set.
+    /// Forward unless `stale`, field 2 of the request, is set.
     UnlessField2,
 }
 
 fn rule(method: &str) -> Rule {
     match method {
-        // A watch is answered from this manager's own ring, and outlives the leader.
+        // A watch is served from the local event buffer, so it survives a leader change.
         "/shoal.v1.Control/Watch" | "/shoal.v1.Ca/GetRootCa" => Rule::Here,
         "/shoal.v1.Control/Exec"
         | "/shoal.v1.Control/BackupCluster"
@@ -82,7 +85,8 @@ fn rule(method: &str) -> Rule {
     }
 }
 
-/// Whether a request asks for whatever this manager has. What cannot be read is the handler's to refuse.
+/// Returns whether the request in `frame` allows a stale read. A malformed request counts as not stale, and
+/// the handler rejects it later.
 fn says_stale(rule: Rule, frame: &[u8]) -> bool {
     let plain = frame.first() == Some(&0);
     let Some(message) = frame.get(FRAME_HEAD_BYTES..).filter(|_| plain) else {
@@ -98,7 +102,7 @@ fn says_stale(rule: Rule, frame: &[u8]) -> bool {
 }
 
 impl Forwarding {
-    /// Must be called within a runtime: who leads is followed beside.
+    /// Must be called within a tokio runtime, because it spawns a task that tracks leadership and disk space.
     pub(super) fn new(raft: RaftHandle, machine: Arc<StateMachine>, dial: Arc<dyn Dial>) -> Self {
         let leadership = raft.leadership();
         let shared = Arc::new(Shared {
@@ -112,8 +116,8 @@ impl Forwarding {
         Self(shared)
     }
 
-    /// For how long this manager has had no contact with a leader and a quorum, or had no room for new entries, milliseconds; zero while all
-    /// is well.
+    /// Returns for how many milliseconds this manager has been out of contact with a leader and a quorum, or
+    /// has had a full disk. Zero if it is healthy.
     pub(super) fn behind_ms(&self) -> u64 {
         let since = *self.0.behind_since.lock().unwrap_or_else(PoisonError::into_inner);
         let behind = since
@@ -123,7 +127,8 @@ impl Forwarding {
         u64::try_from(behind.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The leader, if it is another manager; waits a moment for one.
+    /// Returns the leader, or `None` if this manager is the leader. Waits up to `LEADER_WAIT` for an
+    /// election.
     async fn elsewhere(&self) -> Result<Option<Manager>, Status> {
         if self.0.raft.is_quorum_lost() {
             return Err(fault::quorum_lost(&self.0.raft.no_quorum()));
@@ -144,7 +149,8 @@ impl Forwarding {
         }
     }
 
-    /// Adds the addresses of all managers, and whether scheduling is paused, to a response.
+    /// Adds the addresses of all managers to a response. The leader also marks the response if scheduling is
+    /// paused.
     fn add_metadata(&self, answer: &mut http::Response<Body>) {
         if self.0.raft.leadership().borrow().am_leader() && self.0.machine.state().is_paused() {
             answer
@@ -186,7 +192,7 @@ impl Forwarding {
         dialled.map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// Passes a call on, as it came.
+    /// Forwards a request to the leader, with the caller's identity in a header.
     async fn pass_on(
         &self,
         leader: &Manager,
@@ -216,7 +222,8 @@ impl Forwarding {
                 .await
                 .map_err(|error| unreachable(leader, &error))
         };
-        // A leader that lost its power never answers, and its connection does not end by itself for long.
+        // A leader that lost power never responds, and its connection takes long to time out. Stop waiting
+        // once another leader is elected.
         tokio::select! {
             answer = answered => answer,
             _ = moved_on => Err(Status::unavailable(format!(
@@ -262,7 +269,7 @@ impl Shared {
     }
 }
 
-/// Puts [`Forwarding`] around services.
+/// A tower layer that applies [`Forwarding`] to a service.
 #[derive(Clone)]
 pub struct ForwardLayer(Forwarding);
 
@@ -283,7 +290,7 @@ impl<S> Layer<S> for ForwardLayer {
     }
 }
 
-/// Services whose calls go to the leader where they must.
+/// A service that forwards leader-only requests to the leader.
 #[derive(Clone)]
 pub struct Forwarded<S> {
     inner: S,
@@ -309,7 +316,7 @@ where
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Answer {
-        // The one that was polled ready is the one to use.
+        // Use the instance that `poll_ready` was called on, and leave the clone in its place.
         let clone = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, clone);
         let rule = rule(request.uri().path());
@@ -317,7 +324,7 @@ where
             return Box::pin(inner.call(request));
         }
         let forwarding = self.forwarding.clone();
-        // The call table has checked the path, so the label has a bounded set of values.
+        // The authorization layer has checked the path, so the label has a bounded set of values.
         let method = request
             .uri()
             .path()
@@ -385,7 +392,7 @@ mod tests {
         frame
     }
 
-    /// Whoever takes their bytes slowly holds up nobody else.
+    /// Streaming methods that need a dedicated connection, so that a slow reader cannot block other requests.
     const APART: [&str; 6] = [
         "BackupCluster",
         "BackupVolume",

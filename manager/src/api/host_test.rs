@@ -1,4 +1,4 @@
-//! What hosts have of what tasks are to see, and what is sent to them: folders and images.
+//! Tests of bind-mount path checks on nodes, and of sending images to nodes.
 
 use shoal_proto::wire;
 use tonic::Code;
@@ -70,7 +70,8 @@ async fn an_image_reaches_the_node_it_is_sent_to_and_is_not_waited_for_where_it_
                 message: Some(message),
             })
             .collect();
-        // An operator who never ends: only the node's word ends the call.
+        // If the node already has the image, keep the client stream open, so that only the node's response
+        // can end the call.
         let endless = node == "one" && there.lock().unwrap().contains_key("web:1");
         let said = futures::stream::iter(said);
         if endless {

@@ -1,4 +1,4 @@
-//! A job over the doors: from the call to its tasks, two at once, until it says that it is complete.
+//! Tests a replicated job through the API, from creation to completion, with two tasks at a time.
 
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
@@ -26,7 +26,8 @@ async fn row(control: &mut ControlClient<Channel>) -> wire::ServiceRow {
     listed.into_inner().services.remove(0)
 }
 
-/// Tasks the agent is told of anew, each of which it says to run.
+/// Waits until the agent is assigned `count` tasks that are not in `known`, reports them as running, and
+/// returns their ids.
 async fn begins(agent: &mut Agent, known: &mut Vec<String>, count: usize) -> Vec<String> {
     let mut new = Vec::new();
     while new.len() < count {

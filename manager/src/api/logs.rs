@@ -1,4 +1,8 @@
-//! What tasks wrote, told by their nodes and put into one order by time. What cannot be had is said among the lines.
+//! Service logs. Streams the output of tasks from their nodes and merges it by timestamp.
+//!
+//! Output that cannot be read, for example from an unreachable node, is reported as a notice within the
+//! stream. In follow mode the reader also picks up new tasks, and resumes after the last received line when a
+//! node returns.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,18 +25,18 @@ use super::Api;
 use super::control::{Answers, Runs, service_or_task};
 use super::dispatcher::Pipe;
 
-/// Lines that wait for a slow reader.
+/// Number of lines buffered for a slow client.
 const WAITING_MAX: usize = 256;
-/// Calls for output open at once.
+/// Maximum number of concurrent log requests.
 pub(super) const READERS_MAX: usize = 200;
-/// Services and tasks that one call may name.
+/// Maximum number of services and tasks that a request may name.
 const REFS_MAX: usize = 1_000;
-/// Tasks that are read in one go; the newest.
+/// Maximum number of tasks to start reading in one poll. The newest tasks are chosen.
 const TASKS_MAX: usize = 500;
-/// While new lines are waited for, a node that is silent for so long has told what there was; it gives its containers a
-/// part of this.
+/// In follow mode, a node that sends no line for this long is assumed to have sent its backlog. The agent's
+/// own timeout for its containers is a fraction of this.
 const PATIENCE: Duration = Duration::from_millis(300);
-/// While new lines are waited for, one looks so often for tasks that came, and for nodes that were lost.
+/// In follow mode, the interval between polls for new tasks and retries of lost nodes.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 pub(super) async fn read(
@@ -62,10 +66,10 @@ pub(super) async fn read(
     Ok(Response::new(Box::pin(ReceiverStream::new(lines))))
 }
 
-/// Whose output is meant.
+/// The services and tasks that a request names.
 #[derive(Debug, Default)]
 struct Wanted {
-    /// All their tasks, also those that come.
+    /// All tasks of these services are read, including future ones.
     services: Vec<ServiceId>,
     tasks: Vec<TaskId>,
 }
@@ -90,7 +94,7 @@ impl Wanted {
         Ok(wanted)
     }
 
-    /// Those that may have written something, the newest first.
+    /// Returns the selected tasks that may have output, newest first.
     fn tasks(&self, api: &Api, state: &State) -> Vec<Arc<Task>> {
         let of_services = self.services.iter().flat_map(|id| state.tasks_of_service(*id));
         let named = self.tasks.iter().filter_map(|id| state.task(*id));
@@ -102,7 +106,8 @@ impl Wanted {
     }
 }
 
-/// Or had one. Of a task that has begun and is not healthy yet only the leader has heard, and its output matters most.
+/// Returns whether the task has or had a container. The `Starting` state is not replicated, so it comes from
+/// the leader's memory. The output of a task that is not healthy yet is the most useful.
 fn has_container(api: &Api, task: &Task) -> bool {
     let begins = || {
         let heard = api
@@ -114,32 +119,32 @@ fn has_container(api: &Api, task: &Task) -> bool {
     task.plan.node.is_some() && (task.status.container.is_some() || begins())
 }
 
-/// From where on a task is read.
+/// The position at which to start reading a task's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Begin {
     since_ns: u64,
     tail: Option<u64>,
 }
 
-/// How the reading of a task stands.
+/// The read state of one task.
 #[derive(Debug)]
 enum Stand {
-    /// Its node is to be asked.
+    /// The log has yet to be requested from the node.
     Due(Begin),
-    /// Its node tells, or has told all.
+    /// The node is streaming the log, or has finished.
     Asked,
 }
 
-/// Tasks of one node, told together.
+/// One log stream from a node, which covers several of its tasks.
 #[derive(Debug)]
 struct Part {
     node: NodeId,
     begin: Begin,
-    /// With the time of the newest line of each; none: nothing was told yet.
+    /// The tasks, each with the timestamp of its newest line, or `None` before the first line.
     tasks: BTreeMap<TaskId, Option<u64>>,
 }
 
-/// What comes of a part, which has this number.
+/// An item of a node's log stream, tagged with the stream's number.
 #[derive(Debug)]
 enum Heard {
     Line(u64, wire::LogLine),
@@ -153,7 +158,7 @@ struct Reader {
     merge: Merge<Heard>,
     parts: BTreeMap<u64, Part>,
     stands: BTreeMap<TaskId, Stand>,
-    /// Nodes that are said to be lost, until they tell something again.
+    /// Nodes already reported to the client as lost. A node is removed when it sends a line again.
     lost: BTreeSet<NodeId>,
     opened: u64,
     out: mpsc::Sender<Result<wire::LogLine, Status>>,
@@ -168,7 +173,7 @@ impl Reader {
             () = stop.cancelled() => Err(Status::unavailable("this manager stops: ask another")),
         };
         if let Err(status) = ended {
-            // A reader that is gone needs it no more.
+            // The send fails only if the client has disconnected.
             out.send(Err(status)).await.ok();
         }
     }
@@ -207,7 +212,8 @@ impl Reader {
         }
     }
 
-    /// Asks the nodes of all tasks that are due. Of tasks that were not seen before, so many lines are told.
+    /// Requests the logs of all pending tasks from their nodes. `tail` applies to tasks that are new to this
+    /// reader.
     async fn look(&mut self, tail: Option<u64>) {
         let state = self.api.inner.machine.state();
         let since_ns = self.options.since_ns;
@@ -264,7 +270,7 @@ impl Reader {
             }
             self.lost.remove(&part.node);
         }
-        // Who reads no more is missed in `run`.
+        // `run` detects a disconnected client.
         self.out.send(Ok(line)).await.ok();
     }
 
@@ -276,7 +282,8 @@ impl Reader {
         self.out.send(Ok(line)).await.ok();
     }
 
-    /// A node has told all of a part, or was lost: then it is asked again while new lines are waited for.
+    /// Handles the end of a node's stream. If the stream failed, notifies the client and, in follow mode,
+    /// schedules a retry from the last line received.
     async fn end(&mut self, number: u64, end: Result<(), Status>) {
         let (Some(part), Err(status)) = (self.parts.remove(&number), end) else {
             return;
@@ -312,7 +319,8 @@ impl Reader {
         self.say(text).await;
     }
 
-    /// Nodes are in touch with the leader alone. What they tell already goes on without.
+    /// Fails if this manager has lost leadership, because agents keep sessions only with the leader. Open
+    /// streams of individually named tasks continue without leadership.
     fn check_leadership(&self) -> Result<(), Status> {
         let leads = self.api.inner.leader.leads().borrow().is_some();
         if leads || (self.wanted.services.is_empty() && !self.parts.is_empty()) {
@@ -321,7 +329,8 @@ impl Reader {
         Err(Status::unavailable("another manager leads now: ask again"))
     }
 
-    /// Whether nothing more can come. Of a service there may always be more.
+    /// Returns whether no more output can arrive. Never true if a service is selected, because it can start
+    /// new tasks.
     fn is_over(&self) -> bool {
         let state = self.api.inner.machine.state();
         let may_tell = |id: &TaskId| {
@@ -332,7 +341,7 @@ impl Reader {
     }
 }
 
-/// What a node tells of some tasks, from the question to its last word.
+/// Requests logs from a node. Returns a stream of its lines, followed by one `End` item.
 fn told(api: Api, node: NodeId, logs: wire::ReadLogs, part: u64) -> Timed<Heard> {
     let asked = async move {
         match Pipe::open(&api, node, bulk_down::Message::Logs(logs)).await {

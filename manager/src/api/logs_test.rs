@@ -1,4 +1,5 @@
-//! Output of tasks over the doors: told by their nodes, each through a connection of its own, and merged by time.
+//! Tests of service logs: each node streams its tasks' output over its own connection, and the manager merges
+//! the lines by timestamp.
 
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_down::Message as Down;
@@ -15,21 +16,21 @@ use super::api_test::{Agent, SOON, create, operator, request_id, web};
 use super::volume_test::beat;
 use crate::testing::House;
 
-/// What an agent does after it has told its lines.
+/// The behaviour of a fake agent after it has sent its lines.
 #[derive(Clone, Copy)]
 enum Then {
-    /// It has told all.
+    /// End the stream normally.
     End,
-    /// More may come.
+    /// Keep the stream open.
     Stay,
-    /// Its connection breaks.
+    /// Drop the connection.
     Break,
 }
 
-/// What an agent tells when it is asked for output: lines with their times.
+/// Produces a fake agent's response to a log request: timestamped lines, and the action after them.
 type Answer = fn(&wire::ReadLogs) -> (Vec<(u64, String)>, Then);
 
-/// Runs what it is assigned, and tells of it what it is asked for.
+/// Runs a fake agent that reports its assigned tasks as running and serves log requests with `answer`.
 async fn run(mut agent: Agent, answer: Answer) {
     tokio::spawn(beat(agent.client.clone(), agent.welcome.clone()));
     while let Ok(Some(down)) = agent.down.message().await {
@@ -85,7 +86,8 @@ async fn talk(mut client: DispatcherClient<Channel>, bulk_id: u64, answer: Answe
     if matches!(then, Then::Break) {
         drop(up);
     }
-    // Whoever lets go of its end first takes back what is still on its way.
+    // Wait for the manager to close the stream. Dropping this end first would discard lines that are still in
+    // flight.
     while let Ok(Some(_)) = down.message().await {}
 }
 
@@ -96,7 +98,7 @@ fn said(lines: &[(u64, &str)]) -> Vec<(u64, String)> {
         .collect()
 }
 
-/// Waits until so many tasks run.
+/// Waits until at least `wanted` tasks are running.
 async fn running(control: &mut ControlClient<Channel>, wanted: usize) {
     let all = async {
         loop {
@@ -133,7 +135,7 @@ const FOLLOW: wire::LogOptions = wire::LogOptions {
     until_ns: 0,
 };
 
-/// The next line, or what is said to be missing.
+/// Returns the next log line or missing-output notice.
 async fn next(lines: &mut Streaming<wire::LogLine>) -> Option<String> {
     let next = tokio::time::timeout(SOON, lines.message()).await;
     let line = next.expect("a line").unwrap()?;

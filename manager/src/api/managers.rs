@@ -1,4 +1,4 @@
-//! The managers as this one sees them: their rows in responses, and their part in the cluster's health.
+//! The status of all managers as seen from this one, for API responses and the cluster's health.
 
 use std::net::SocketAddr;
 
@@ -17,11 +17,11 @@ fn node_of<'s>(state: &'s State, manager: &Manager) -> Option<&'s Node> {
     state.node(manager.node.parse().ok()?).map(AsRef::as_ref)
 }
 
-/// Voters first, then learners.
+/// Returns the status of each manager: voters first, then learners.
 pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
     let raft = &api.inner.raft;
     let (members, metrics) = (raft.members(), raft.metrics());
-    // Raft remembers the last leader for as long as no election succeeds.
+    // Raft keeps reporting the last leader until an election succeeds, so ignore it once quorum is lost.
     let leader = raft.leadership_now().leader.filter(|_| !raft.is_quorum_lost());
     let row = |manager: &Manager, voter: bool| {
         let id = manager.raft_id;
@@ -53,7 +53,7 @@ pub(super) fn rows(api: &Api, state: &State) -> Vec<wire::ManagerStatus> {
         .collect()
 }
 
-/// The voters, each with the reason why it cannot store log entries.
+/// Returns a health report for each voter. A voter that cannot store log entries has the reason in `failure`.
 pub(super) fn reports(api: &Api, view: &View) -> Vec<ManagerReport> {
     let raft = &api.inner.raft;
     let report = |manager: &Manager| {

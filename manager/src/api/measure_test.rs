@@ -1,4 +1,4 @@
-//! What tasks use, asked of the nodes that have them.
+//! Tests of task resource usage, which the manager requests from the tasks' nodes.
 
 use shoal_proto::wire;
 use shoal_proto::wire::bulk_down::Message as Down;
@@ -11,7 +11,7 @@ use tonic::Code;
 use super::api_test::{Agent, create, operator, web};
 use crate::testing::House;
 
-/// Answers each question with this task and one that nobody asked for.
+/// Responds to each measure request with the usage of `task` and of one unknown task.
 async fn answer(mut agent: Agent, task: String) {
     let open = agent
         .told(|word| match word {
@@ -78,7 +78,7 @@ async fn tasks_are_measured_where_they_are_and_a_silent_node_is_named() {
         seen.missing[0].starts_with("the tasks of node two are missing: "),
         "{seen:?}"
     );
-    // The node, and its task by the name that is shown.
+    // A reference can be a node name or a task's display name, in any letter case.
     for wanted in ["one", "web.one", "WEB.ONE"] {
         let seen = control.measure_tasks(ask(wanted)).await.unwrap().into_inner();
         assert_eq!((seen.tasks.len(), seen.missing.len()), (1, 0), "{wanted}");

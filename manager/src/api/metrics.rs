@@ -1,5 +1,5 @@
-//! The labelled metrics of the cluster, computed from the state at each scrape. They contain names and numbers, and never
-//! a secret, a label of a service or an environment value.
+//! Labelled Prometheus metrics of the cluster, computed from the state on each scrape. They contain only
+//! names and numbers, never secrets, service labels or environment values.
 
 use shoal_core::scheduler::node_view::NodeView;
 use shoal_core::state::State;
@@ -13,7 +13,7 @@ use shoal_proto::update::{Direction, RolloutState};
 use super::{Api, managers, refs};
 use crate::raft::COMMIT_DURATION;
 
-/// The histogram of the time until a request gets its response headers.
+/// Histogram of the time from a request's arrival until its response headers.
 pub(super) const REQUEST_DURATION: &str = "shoal_api_request_duration_seconds";
 
 type Labels<'a> = [(&'static str, &'a str); 2];
@@ -28,7 +28,7 @@ pub(super) fn describe_histograms() {
 }
 
 impl Api {
-    /// The labelled part of `/metrics`.
+    /// Renders the labelled part of `/metrics` from this manager's local state.
     pub async fn metrics(self) -> String {
         let (view, elections) = (self.local_view(), self.inner.notices.leader_changes());
         let reports = managers::reports(&self, &view);
@@ -78,7 +78,7 @@ pub fn render(state: &State, status: &Status<'_>, managers: &[ManagerReport], el
     page.into_text()
 }
 
-/// One series for each state, so that a series does not vanish when the state changes.
+/// Writes a series for every health state, so that no series disappears when the state changes.
 fn health_states(page: &mut Exposition, labels: &[(&str, &str)], current: HealthState) {
     for state in HealthState::ALL {
         page.sample(

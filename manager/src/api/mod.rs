@@ -1,7 +1,26 @@
-//! The doors: what operators, agents and other managers ask over gRPC, turned into reads and proposals.
+//! The manager's gRPC API. Turns requests from operators, agents and other managers into state reads and Raft
+//! proposals.
 //!
-//! Generated types stop here. Who may call at all was decided by the call table before; nothing here decides what the
-//! cluster should do.
+//! ```text
+//! request -> authorization -> forward --(needs the leader)--> the leader's API
+//!                                |
+//!                                v
+//!                             handler -> read:  read barrier, then the local state
+//!                                     -> write: plan, propose to Raft, retry on conflict
+//! ```
+//!
+//! There are three services:
+//!
+//! - `Control` (`control`) serves operators.
+//! - `Dispatcher` (`dispatcher`) holds the agents' sessions.
+//! - `Ca` (`ca`) issues certificates and lets managers join and leave the Raft group.
+//!
+//! Reads are linearizable unless the request allows a stale read. Each write carries a request id, which
+//! makes retries idempotent.
+//!
+//! The authorization layer checks every request before it reaches this module. Handlers convert between
+//! generated protobuf types and domain types, so the generated types go no further. They leave all scheduling
+//! and orchestration decisions to `shoal-core`.
 
 mod blob;
 pub mod ca;
@@ -72,26 +91,26 @@ use crate::raft::{Dial, RaftHandle};
 
 pub use forward::{ForwardLayer, Forwarding};
 
-/// What the doors stand on.
+/// The dependencies of the API.
 #[derive(Clone)]
 pub struct ApiConfig {
-    /// The cluster of this manager.
+    /// The id of this manager's cluster.
     pub cluster: ClusterId,
-    /// The node of this manager.
+    /// The id of this manager's node.
     pub node: NodeId,
-    /// The state.
+    /// The replicated state machine.
     pub machine: Arc<StateMachine>,
-    /// The log.
+    /// The handle for Raft proposals and read barriers.
     pub raft: RaftHandle,
-    /// This manager's leadership.
+    /// The handle to the leader loop.
     pub leader: LeaderHandle,
-    /// Reaches the other managers.
+    /// Opens connections to other managers.
     pub dial: Arc<dyn Dial>,
-    /// Ends open sessions and watches.
+    /// Cancelled on shutdown, which ends open sessions and watches.
     pub stop: CancellationToken,
 }
 
-/// The doors. Clones are the same.
+/// The state shared by the gRPC handlers. Clones are cheap and refer to the same state.
 #[derive(Clone)]
 pub struct Api {
     pub(crate) inner: Arc<Inner>,
@@ -108,10 +127,10 @@ pub(crate) struct Inner {
     pub(crate) reports: dispatcher::ReportQueue,
     pub(crate) bulk: dispatcher::Bulk,
     notices: notices::Notices,
-    /// Streams to operators that may be open at once.
+    /// Limits on concurrent streams to operators: watches here, logs in `readers`.
     pub(crate) watchers: Arc<Semaphore>,
     pub(crate) readers: Arc<Semaphore>,
-    /// Pipes to nodes that may be open at once.
+    /// Limits on concurrent pipes to nodes. Log pipes are counted separately, in `log_pipes`.
     pub(crate) pipes: Arc<Semaphore>,
     pub(crate) log_pipes: Arc<Semaphore>,
     pub(crate) simulations: Arc<Semaphore>,
@@ -121,7 +140,7 @@ pub(crate) struct Inner {
 }
 
 impl Api {
-    /// Opens the doors. Must be called within a runtime: it starts background tasks.
+    /// Creates the API. Must be called within a tokio runtime, because it spawns background tasks.
     #[must_use]
     pub fn new(config: ApiConfig) -> Self {
         let forwarding = Forwarding::new(config.raft.clone(), config.machine.clone(), config.dial);
@@ -157,7 +176,7 @@ impl Api {
         api
     }
 
-    /// `shoal.v1.Control`.
+    /// Returns the `shoal.v1.Control` server.
     #[must_use]
     pub fn control(&self) -> ControlServer<control::ControlService> {
         ControlServer::new(control::ControlService(self.clone()))
@@ -165,7 +184,7 @@ impl Api {
             .max_encoding_message_size(ANSWER_BYTES_MAX)
     }
 
-    /// `shoal.v1.Dispatcher`.
+    /// Returns the `shoal.v1.Dispatcher` server.
     #[must_use]
     pub fn dispatcher(&self) -> DispatcherServer<dispatcher::DispatcherService> {
         DispatcherServer::new(dispatcher::DispatcherService(self.clone()))
@@ -173,14 +192,15 @@ impl Api {
             .max_encoding_message_size(SESSION_BYTES_MAX)
     }
 
-    /// Goes around all services, inside the call table: what only the leader can answer goes to the leader.
+    /// Returns the layer that forwards leader-only requests. It must wrap all services and run after the
+    /// authorization layer.
     #[must_use]
     pub fn forward_layer(&self) -> ForwardLayer {
         ForwardLayer::new(self.inner.forwarding.clone())
     }
 }
 
-/// One of a limited number of open streams; given back when it goes.
+/// Acquires a permit without waiting, or fails with `ResourceExhausted`. The permit is released on drop.
 fn one_of(places: &Arc<Semaphore>, what: &str, limit: usize) -> Result<OwnedSemaphorePermit, Status> {
     let taken = places.clone().try_acquire_owned();
     taken.map_err(|_| {
@@ -190,5 +210,6 @@ fn one_of(places: &Arc<Semaphore>, what: &str, limit: usize) -> Result<OwnedSema
     })
 }
 
-/// A list of everything may be larger than what may be asked.
+/// Maximum response size. It exceeds the request limit, because a list of all objects can be larger than any
+/// request.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;

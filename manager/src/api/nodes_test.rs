@@ -1,4 +1,4 @@
-//! Nodes over the doors: several managers answer as one; promotion, demotion and removal.
+//! Tests of request forwarding between managers, and of node promotion, demotion, removal and liveness.
 
 use std::collections::BTreeSet;
 
@@ -68,7 +68,7 @@ async fn a_manager_that_does_not_lead_passes_calls_on_with_their_caller() {
     );
     assert_eq!(status.managers.len(), 2);
 
-    // From its own ring.
+    // The follower serves the watch from its own event buffer.
     let request = wire::WatchRequest {
         since: written.index - 1,
         kinds: vec!["service".to_owned()],
@@ -210,7 +210,7 @@ async fn a_removed_node_is_drained_first_and_its_agent_is_told() {
         detach: false,
     };
     let removing = tokio::spawn(async move { second.remove_node(request).await });
-    // Nothing replaces it here: without another node the old task may stay, so the operator takes the service away.
+    // With no other node to replace it on, the task would block the drain, so remove its service.
     let remove = wire::RemoveRequest {
         request_id: request_id(3),
         r#ref: "web".to_owned(),
@@ -236,7 +236,7 @@ async fn a_removed_node_is_drained_first_and_its_agent_is_told() {
     house.manager.stop().await;
 }
 
-/// A word that asks for the end of a task, whether it is to be kept in the history or not.
+/// Matches an assignment that stops a task, with the desired state `Shutdown` or `Remove`.
 fn asked_to_end(word: Message) -> Option<()> {
     let Message::Assignments(set) = word else {
         return None;

@@ -1,5 +1,5 @@
-//! Events that are not in the log: elections, a lost quorum, and changes of health. Each manager observes them itself, and
-//! keeps the newest in memory for `shoal events`.
+//! Notices: events that are not in the Raft log, namely elections, quorum loss and service health changes.
+//! Each manager observes them independently and keeps the newest in memory for `shoal events`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,10 +13,10 @@ use super::{Api, managers};
 
 /// Interval between two evaluations of the cluster's health.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Notices that a manager keeps.
+/// Maximum number of notices that a manager keeps.
 const NOTICES_MAX: usize = 2_000;
 
-/// The newest notices, numbered from zero.
+/// A bounded queue of the newest notices, numbered from zero.
 #[derive(Debug, Default)]
 pub(crate) struct Notices(Mutex<Queue>);
 
@@ -52,13 +52,14 @@ impl Notices {
         }
     }
 
-    /// The number of the first notice that was made after the entry at `index` had been followed by another.
+    /// Returns the number of the first notice that was recorded at a state index above `index`.
     pub(super) fn first_after(&self, index: u64) -> usize {
         let queue = self.lock();
         queue.discarded + queue.events.partition_point(|event| event.index <= index)
     }
 
-    /// The notices from number `next` on that were made at or before `index`. Advances `next` past them.
+    /// Returns the notices from number `next` on that were recorded at or before `index`, and advances `next`
+    /// past them.
     pub(super) fn take(&self, next: &mut usize, index: u64) -> Vec<wire::WatchEvent> {
         let queue = self.lock();
         let first = next.saturating_sub(queue.discarded);
@@ -73,21 +74,21 @@ impl Notices {
         events
     }
 
-    /// The elections that this manager has seen since it started.
+    /// Returns the number of elections that this manager has seen since it started.
     pub(super) fn leader_changes(&self) -> u64 {
         self.lock().leader_changes
     }
 }
 
-/// What the last evaluation found.
+/// The results of the previous evaluation, for detecting changes.
 #[derive(Default)]
 struct Observed {
     /// The term and the leader's Raft id.
     leader: Option<(u64, u64)>,
     quorum_lost: bool,
-    /// By kind and name.
+    /// The health of each object that has a problem, by kind and name.
     problems: BTreeMap<(String, String), HealthState>,
-    /// The state that `problems` were derived from.
+    /// The index of the state that `problems` was derived from.
     index: u64,
 }
 
@@ -98,7 +99,7 @@ pub(super) async fn observe(api: Api) {
     loop {
         let view = api.local_view();
         observed.note_leader(&api, &view);
-        // Health changes with the state, and with time only while there is a problem.
+        // Without a state change, health changes only while a problem exists. Skip the evaluation otherwise.
         if view.age_ms == Some(0) && (view.index() != observed.index || !observed.problems.is_empty()) {
             let reports = managers::reports(&api, &view);
             let evaluate = move || (view.status().cluster(&reports).problems, view);
@@ -135,7 +136,7 @@ impl Observed {
         else {
             return;
         };
-        // The first leader that a manager learns of may have been elected long before.
+        // Do not report the first leader that this manager sees, since it may have been elected long ago.
         if self.leader.replace((leadership.term, leader.raft_id)).is_some() {
             let node = leader.node.parse().ok().and_then(|id| view.state.node(id));
             let name = node.map_or_else(|| leader.address.clone(), |node| node.name().into_owned());

@@ -1,4 +1,4 @@
-//! What a node may call, it may call for itself only: every such method, called by one node about another's.
+//! Tests that a node can act only for itself: one node calls every node method on behalf of another.
 
 use shoal_proto::identity::{Allow, TABLE};
 use shoal_proto::wire;
@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 use super::api_test::{Agent, create, operator, request_id, web};
 use crate::testing::House;
 
-/// A house with two agents, one of which has a task.
+/// A cluster with two agents. `owner` is assigned `task`.
 struct Neighbours {
     house: House,
     owner: Agent,
@@ -47,13 +47,14 @@ impl Neighbours {
         listed.into_inner().tasks.remove(0)
     }
 
-    /// The other node says that the owner's task failed, and that it is being prepared.
+    /// Checks that the manager ignores the other node's status reports for the owner's task.
     async fn session(&mut self) {
         let before = self.task().await;
         for state in [wire::TaskState::Failed, wire::TaskState::Preparing] {
             self.other.report(&self.task, state).await;
         }
-        // A session is one stream: the answer to this comes after the reports were heard.
+        // A session is an ordered stream, so the response to this message proves that the reports have been
+        // received.
         let unknown = wire::UnknownTasks {
             task_ids: vec![self.task.clone()],
             ..Default::default()
@@ -63,7 +64,8 @@ impl Neighbours {
         self.other
             .told(|word| matches!(word, wire::session_down::Message::Verdicts(_)).then_some(()))
             .await;
-        // What the owner says is written after what was heard before it.
+        // Reports are written in order: an accepted report from the other node would show up before the
+        // owner's.
         assert_eq!(self.task().await, before, "a node spoke for another's task");
         self.owner.report(&self.task, wire::TaskState::Running).await;
         let running = async {
@@ -106,7 +108,7 @@ impl Neighbours {
         );
     }
 
-    /// The owner was asked to open this connection.
+    /// Checks that the other node cannot attach a bulk connection that the manager did not request from it.
     async fn bulk(&mut self) {
         let attach = wire::BulkUp {
             message: Some(bulk_up::Message::Attach(1)),
@@ -125,7 +127,8 @@ async fn every_call_of_a_node_is_about_itself_only() {
             "/shoal.v1.Dispatcher/Heartbeat" => neighbours.heartbeat().await,
             "/shoal.v1.Dispatcher/FetchContent" => neighbours.fetch().await,
             "/shoal.v1.Dispatcher/Bulk" => neighbours.bulk().await,
-            // Names nobody: whom it is for is read from the certificate, and the table asks for its key.
+            // The request names no node. The identity comes from the certificate, and the call table requires
+            // its recorded key.
             "/shoal.v1.Ca/RenewCertificate" => {}
             other => {
                 panic!("{other}: say here how one node might call it for another, and that it is refused")

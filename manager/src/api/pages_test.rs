@@ -1,4 +1,4 @@
-//! Long task lists arrive in pages.
+//! Tests the pagination of long task lists.
 
 use std::time::Duration;
 

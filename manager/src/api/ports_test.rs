@@ -1,4 +1,4 @@
-//! Ports that something else on a node has: whoever publishes one hears of it in the answer.
+//! Tests the warning about publishing a port that another process on a node already uses.
 
 use shoal_proto::wire;
 
@@ -27,7 +27,7 @@ async fn who_publishes_a_port_hears_on_which_node_it_is_taken_and_nobody_does_la
         warnings.len() == 1 && warnings[0].starts_with(begins),
         "{warnings:?}"
     );
-    // From now on it is a matter of the agents, which have it themselves.
+    // The agents already bind this port themselves, so an update does not check it again.
     let update = wire::UpdateServiceRequest {
         request_id: request_id(2),
         r#ref: "web".to_owned(),
@@ -36,7 +36,7 @@ async fn who_publishes_a_port_hears_on_which_node_it_is_taken_and_nobody_does_la
     };
     let updated = control.update_service(update).await.unwrap().into_inner();
     assert_eq!(updated.warnings, Vec::<String>::new());
-    // A stack is told the same.
+    // A stack deploy returns the same warning.
     "shop_api".clone_into(&mut spec.name);
     spec.settings.as_mut().unwrap().ingress_ports[0].published_port = 8001;
     answering.push(tokio::spawn(answer(

@@ -1,4 +1,5 @@
-//! The cluster's rule about what gives away a node, at the doors where services are asked for.
+//! Tests that service create, service update and stack deploy enforce the cluster's policy on privileged
+//! containers.
 
 use shoal_proto::wire;
 use tonic::Code;

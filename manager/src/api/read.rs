@@ -1,4 +1,5 @@
-//! Reads: linearizable by the leader, or from this manager's own state, marked with its age.
+//! The read path. A read is either linearizable, on the leader, or served from this manager's local state and
+//! marked with its age.
 
 use std::sync::Arc;
 
@@ -10,18 +11,18 @@ use tonic::{Response, Status};
 
 use super::{Api, fault};
 
-/// In the metadata of every answer: the index of the state it was read from.
+/// Response metadata key for the index of the state that the response was read from.
 pub(crate) const INDEX: &str = "shoal-index";
-/// In the metadata of a stale answer: for how many milliseconds this manager has known of no leader, or had no room for
-/// new entries. Zero means: the state is at most an election time-out behind.
+/// Response metadata key for the age of a stale read: the milliseconds for which this manager has had no
+/// leader or a full disk. Zero means that the state is at most one election timeout behind.
 pub(crate) const AGE: &str = "shoal-age-ms";
 
-/// How fresh an answer must be.
+/// The consistency that a read requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Freshness {
-    /// Holds everything that was acknowledged before the call.
+    /// Reflects every write that was acknowledged before the request.
     Linearizable,
-    /// Whatever this manager has.
+    /// Uses this manager's local state, which may lag behind.
     Stale,
 }
 
@@ -31,10 +32,10 @@ impl Freshness {
     }
 }
 
-/// One moment to answer from.
+/// A consistent snapshot of the state, for serving one request.
 pub(crate) struct View {
     pub(crate) state: Arc<State>,
-    /// None for a linearizable answer.
+    /// The staleness of the state. `None` for a linearizable read.
     pub(crate) age_ms: Option<u64>,
     /// The cluster time at which the view was taken.
     pub(crate) now: Timestamp,
@@ -43,7 +44,8 @@ pub(crate) struct View {
 }
 
 impl Api {
-    /// One moment to answer from.
+    /// Returns a view with the requested consistency. A linearizable read first waits for a Raft read
+    /// barrier.
     pub(crate) async fn view(&self, freshness: Freshness) -> Result<View, Status> {
         if freshness == Freshness::Stale {
             return Ok(self.local_view());
@@ -61,7 +63,7 @@ impl Api {
         })
     }
 
-    /// This manager's own state, with its age.
+    /// Returns a view of this manager's local state, with its age.
     pub(crate) fn local_view(&self) -> View {
         View {
             state: self.inner.machine.state(),
@@ -73,7 +75,7 @@ impl Api {
 }
 
 impl View {
-    /// The health of the objects in this view.
+    /// Returns an evaluator for the health of the objects in this view.
     pub(crate) fn status(&self) -> status::Status<'_> {
         status::Status::new(&self.state, self.now)
             .with_age(self.age_ms.unwrap_or(0))
@@ -84,7 +86,7 @@ impl View {
         self.state.index()
     }
 
-    /// Marks an answer with its index and age.
+    /// Wraps `message` in a response that has the view's index and age in its metadata.
     pub(crate) fn answer<T>(&self, message: T) -> Response<T> {
         let mut response = Response::new(message);
         response.metadata_mut().insert(INDEX, self.index().into());

@@ -1,6 +1,8 @@
-//! What an operator typed → the object meant: a name, else a whole id, else the unique beginning or end of an id.
+//! Resolves a user's reference to an object. Tries the name, then the full id, then a unique prefix or suffix
+//! of the id.
 //!
-//! The end counts because tables show it: the beginning is the time of creation, and alike in what was made together.
+//! Suffixes match because tables show the end of an id. An id starts with its creation time, so objects that
+//! were created together share a prefix.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -17,10 +19,10 @@ use shoal_proto::stack::Stack;
 use shoal_proto::task::Task;
 use tonic::Status;
 
-/// Matches listed in an error.
+/// Maximum number of matches listed in an ambiguity error.
 const LISTED_MAX: usize = 10;
 
-/// Something that can be named.
+/// An object that a reference may resolve to.
 struct Candidate<'a, T, I> {
     id: I,
     name: Option<Cow<'a, str>>,
@@ -55,12 +57,12 @@ fn find<T, I: AsRef<str>>(kind: &str, wanted: &str, all: &[Candidate<'_, T, I>])
     })
 }
 
-/// Whether an id begins or ends with what was typed.
+/// Returns whether `typed` is a prefix or suffix of `id`.
 pub(crate) fn is_part(id: &str, typed: &str) -> bool {
     id.starts_with(typed) || id.ends_with(typed)
 }
 
-/// None, the only one, or an error that lists all.
+/// Returns the single match, `None` if there is no match, or an error that lists the ambiguous matches.
 fn only<T, I: AsRef<str>>(
     kind: &str,
     wanted: &str,
@@ -103,7 +105,7 @@ finders! {
     stack_or_removed(stacks) -> Stack, "stack", |stack| stack.removed_at.is_none().then_some(stack.name.as_str().into());
 }
 
-/// The secret or config that is meant.
+/// Resolves a reference to a secret or config.
 pub(crate) fn content<I: ContentId>(state: &State, wanted: &str) -> Result<Arc<Content<I>>, Status> {
     let all = I::all(state).map(|object| Candidate {
         id: object.id.to_string(),
@@ -113,7 +115,7 @@ pub(crate) fn content<I: ContentId>(state: &State, wanted: &str) -> Result<Arc<C
     find(I::NAME, wanted, &all.collect::<Vec<_>>())
 }
 
-/// The service that is meant; one that was removed is not.
+/// Resolves a reference to a service. Fails with `NotFound` if the service was removed.
 pub(crate) fn service(state: &State, wanted: &str) -> Result<Arc<Service>, Status> {
     let service = service_or_removed(state, wanted)?;
     match service.removed_at {
@@ -125,14 +127,15 @@ pub(crate) fn service(state: &State, wanted: &str) -> Result<Arc<Service>, Statu
     }
 }
 
-/// What to add to a message that no service or task is called so: the service that was probably meant, or nothing.
+/// Returns a "did you mean" suffix for an unknown service or task name, or an empty string if no service name
+/// is similar.
 pub(crate) fn near_service(state: &State, wanted: &str) -> String {
     let name = wanted.split_once('.').map_or(wanted, |(service, _)| service);
     let there = state.services().filter(|service| service.removed_at.is_none());
     hint(name, there.map(|service| service.name.as_str()))
 }
 
-/// The stack that is meant; one that was removed is not.
+/// Resolves a reference to a stack. Fails with `NotFound` if the stack was removed.
 pub(crate) fn stack(state: &State, wanted: &str) -> Result<Arc<Stack>, Status> {
     let stack = stack_or_removed(state, wanted)?;
     match stack.removed_at {
@@ -144,7 +147,7 @@ pub(crate) fn stack(state: &State, wanted: &str) -> Result<Arc<Stack>, Status> {
     }
 }
 
-/// The name of the stack that something belongs to; empty where it is in none.
+/// Returns the stack's name, or an empty string if there is no such stack.
 pub(crate) fn stack_name(state: &State, stack: Option<StackId>) -> String {
     let stack = stack.and_then(|stack| state.stack(stack));
     stack.map(|stack| stack.name.clone()).unwrap_or_default()

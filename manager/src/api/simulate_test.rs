@@ -1,4 +1,5 @@
-//! `simulate` over the doors: what would happen is told, and nothing happens.
+//! Tests of `simulate` and `rebalance`. A simulation or dry run predicts task placement without changing the
+//! cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -118,7 +119,7 @@ async fn a_new_node_gets_its_share_when_somebody_asks_for_it() {
         };
         control.rebalance(request).await.unwrap().into_inner().tasks
     };
-    // The reports are on their way.
+    // Poll, because the status reports may not have been applied yet.
     let planned = tokio::time::timeout(SOON, async {
         loop {
             let planned = ask(true).await;

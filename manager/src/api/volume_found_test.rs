@@ -1,4 +1,5 @@
-//! Volumes that were on the hosts before the cluster: tasks go to their data, and nothing that must be there begins empty.
+//! Tests of volumes that existed on a host before it joined: tasks are placed with their data, and a missing
+//! external volume is an error.
 
 use shoal_proto::wire;
 use tonic::Code;

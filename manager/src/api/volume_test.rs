@@ -1,4 +1,5 @@
-//! Volumes over the doors: what nodes have beside what the cluster knows, and what goes only unused.
+//! Tests of listing, removing, backing up and restoring volumes. Also provides a fake agent that serves bulk
+//! requests for other tests.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -19,7 +20,7 @@ use tonic::{Code, Status, Streaming};
 use super::api_test::{Agent, SOON, create, operator, request_id, web};
 use crate::testing::House;
 
-/// The volumes of one host, by name.
+/// The volumes of a fake host, by name.
 type Disk = Arc<Mutex<BTreeMap<String, wire::VolumeSeen>>>;
 
 pub(super) fn disk(names: &[&str]) -> Disk {
@@ -34,7 +35,7 @@ pub(super) fn disk(names: &[&str]) -> Disk {
     Arc::new(Mutex::new(names.iter().map(seen).collect()))
 }
 
-/// Signs of life for as long as the session is there.
+/// Sends heartbeats until the session ends.
 pub(super) async fn beat(mut client: DispatcherClient<Channel>, welcome: wire::Welcome) {
     let sign = wire::HeartbeatRequest {
         session_id: welcome.session_id,
@@ -50,7 +51,7 @@ pub(super) async fn beat(mut client: DispatcherClient<Channel>, welcome: wire::W
     }
 }
 
-/// Opens each connection that is asked for, and answers there for its host's volumes.
+/// Runs a fake agent that opens each requested bulk connection and serves it from `disk`.
 pub(super) async fn answer(mut agent: Agent, disk: Disk) {
     tokio::spawn(beat(agent.client.clone(), agent.welcome.clone()));
     loop {
@@ -101,7 +102,7 @@ async fn talk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: Disk) {
                 }
                 error = fill(&disk, asked, files);
             }
-            // What is on this disk is a path, too, and an image, and a port that is taken.
+            // The names in `disk` also stand for existing paths, loaded images and ports in use.
             Some(Down::LookForPaths(asked)) => {
                 let there = disk.lock().unwrap().clone();
                 let missing = asked.paths.into_iter();
@@ -122,10 +123,11 @@ async fn talk(mut client: DispatcherClient<Channel>, bulk_id: u64, disk: Disk) {
     }
 }
 
-/// Takes the files of a backup. Answers why not; empty: it has.
+/// Restores a volume from `files`. Returns an error message, or an empty string on success.
 fn fill(disk: &Disk, asked: wire::FillVolumeOnNode, files: String) -> String {
     let mut disk = disk.lock().unwrap();
-    // Whoever breaks off ends a stream as whoever has said all does: archives have an end of their own.
+    // An aborted upload ends its stream just like a complete one, so only the archive's own end marker shows
+    // that it is complete.
     if !files.ends_with("two") {
         return "it is not whole".to_owned();
     }
@@ -149,7 +151,7 @@ fn taken(disk: &Disk, asked: &wire::LookForPorts) -> Vec<String> {
     taken.map(|port| format!("port {port} is taken")).collect()
 }
 
-/// Keeps what comes of an image; nothing where it is known.
+/// Stores an uploaded image. Reads no data if the image already exists.
 async fn take_image(down: &mut Streaming<wire::BulkDown>, disk: &Disk, name: String) {
     let known = disk.lock().unwrap().contains_key(&name);
     let mut archive = String::new();
@@ -163,7 +165,7 @@ async fn take_image(down: &mut Streaming<wire::BulkDown>, disk: &Disk, name: Str
     disk.lock().unwrap().entry(name).or_insert(image);
 }
 
-/// The kinds of mount that the tests need, at `/data`.
+/// Returns the `web` service with a mount of the given kind at `/data`.
 pub(super) fn web_with(kind: wire::mount::Kind) -> wire::ServiceSpec {
     let mut spec = web();
     let mount = wire::Mount {
@@ -183,7 +185,7 @@ pub(super) fn web_with_volume(name: &str) -> wire::ServiceSpec {
     }))
 }
 
-/// The node of the first task that has one.
+/// Waits until a task is assigned, and returns its node's name.
 pub(super) async fn placed(control: &mut ControlClient<Channel>) -> String {
     let placed = async {
         loop {
@@ -211,7 +213,8 @@ async fn list(control: &mut ControlClient<Channel>) -> wire::ListVolumesResponse
         .into_inner()
 }
 
-/// Name, node, known to the cluster, there.
+/// Returns the name, the hostname, whether the cluster has a record of the volume, and whether the node
+/// reports it.
 fn told(row: &wire::VolumeRow) -> (&str, &str, bool, bool) {
     (&row.name, &row.hostname, row.known.is_some(), row.seen.is_some())
 }
@@ -279,7 +282,7 @@ async fn a_list_shows_what_only_the_node_or_only_the_cluster_knows_and_who_was_n
     house.manager.stop().await;
 }
 
-/// A node says that a task has been shut down.
+/// Returns an agent's report that a task has shut down.
 fn ended(task_id: String) -> wire::SessionUp {
     let status = wire::TaskStatus {
         state: wire::TaskState::Shutdown.into(),
@@ -296,7 +299,7 @@ fn ended(task_id: String) -> wire::SessionUp {
 async fn a_volume_goes_when_no_task_uses_it_and_its_node_is_named_where_several_have_one() {
     let house = House::found().await;
     let mut control = operator(&house).await;
-    // Nobody could say yet whether there is such a volume.
+    // No agent is connected yet, so the manager cannot check whether the volume exists.
     control
         .create_service(create(1, web_with_volume("db")))
         .await
@@ -423,7 +426,7 @@ async fn files_pass_both_ways_and_what_was_restored_binds_tasks_to_its_node() {
     }
     assert_eq!(files, b"one two");
 
-    // Another node comes: a task goes to its data all the same.
+    // With a second node available, the task is still placed on the node that has its volume.
     let _two = Agent::come(&house, "two").await;
     control
         .create_service(create(4, web_with_volume("db")))

@@ -1,4 +1,7 @@
-//! Every change after an index, in order, from this manager's own ring; or an explicit word to look at all anew.
+//! The `Watch` RPC. Streams every change after a given index, in order, from this manager's event buffer.
+//!
+//! If the buffer no longer reaches back to the client's position, the stream sends `Resync` and the client
+//! must list all objects again.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,18 +19,18 @@ use super::Api;
 use super::control::{Answers, Progress, progress, task_row};
 use super::write::id_of;
 
-/// A sign of life comes at least so often.
+/// Maximum interval between two `Current` messages, which serve as keep-alives.
 const CURRENT_EVERY: Duration = Duration::from_secs(2);
-/// Progress that is not stored is looked at so often, where services are named.
+/// Poll interval for task progress that is not in the log. Applies only to watches that name services.
 const PROGRESS_EVERY: Duration = Duration::from_millis(300);
-/// Events that wait for a slow watcher.
+/// Number of events buffered for a slow client.
 const WAITING_MAX: usize = 256;
-/// How long this manager may take to reach the index asked for.
+/// How long to wait for this manager to apply the requested index.
 const CATCH_UP: Duration = Duration::from_secs(10);
-/// Services one watcher may name.
+/// Maximum number of services that a watch may name.
 const SERVICES_MAX: usize = 1_000;
 
-/// Watches open at once.
+/// Maximum number of concurrent watches.
 pub(super) const WATCHERS_MAX: usize = 1_000;
 
 const KINDS: &[Kind] = &[
@@ -137,22 +140,22 @@ fn services(asked: &[String]) -> Result<BTreeSet<ServiceId>, Invalid> {
         .collect()
 }
 
-/// The watcher is gone.
+/// The watch has ended, because the client disconnected or the manager is stopping.
 struct Gone;
 
-/// What is told of a thing that changed.
+/// The versions of a changed object that an event includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Telling {
-    /// How it is.
+    /// Only the new version.
     After,
-    /// And how it was.
+    /// The previous version and the new one.
     Both,
 }
 
 struct Watcher {
     api: Api,
     kinds: BTreeSet<Kind>,
-    /// Empty: all.
+    /// The services to watch. Empty means no filter.
     services: BTreeSet<ServiceId>,
     telling: Telling,
     upto: u64,
@@ -178,7 +181,7 @@ impl Watcher {
                 _ = progress.tick(), if !self.services.is_empty() => self.tell_progress().await,
                 () = self.out.closed() => Err(Gone),
                 () = stop.cancelled() => {
-                    // Whoever is still there should look for another manager.
+                    // Make a client that is still connected switch to another manager.
                     let _gone = self.out.send(Err(Status::unavailable("this manager shuts down: watch another"))).await;
                     Err(Gone)
                 }
@@ -258,7 +261,7 @@ impl Watcher {
         self.as_it_is(state, object)
     }
 
-    /// How the thing was, where that is wanted.
+    /// Returns the object's previous version, if the client requested it.
     fn before(&self, state: &State, event: &Event, index: u64) -> Option<Box<wire::WatchEvent>> {
         let object = event.before().filter(|_| self.telling == Telling::Both)?;
         let what = self.as_it_is(state, object);
@@ -285,7 +288,8 @@ impl Watcher {
         })
     }
 
-    /// What only the leader hears of: how far images are pulled and containers made.
+    /// Sends changes in task progress, such as image pulls and container creation. Only the leader has this
+    /// information, because it is not replicated.
     async fn tell_progress(&mut self) -> Result<(), Gone> {
         let state = self.api.inner.machine.state();
         let tasks: Vec<_> = self

@@ -1,4 +1,4 @@
-//! `why` over the doors: an operator asks, gets a fix, applies it, and the task runs.
+//! Tests of `shoal why` through the API: applying the suggested fix gets a pending task placed.
 
 use shoal_proto::wire;
 use shoal_proto::wire::control_client::ControlClient;
@@ -24,7 +24,7 @@ async fn why(control: &mut ControlClient<Channel>, wanted: &str) -> wire::Explan
         .into_inner()
 }
 
-/// A service that only a labelled node may take.
+/// Returns a service that is constrained to nodes with the label `zone=a`.
 fn picky() -> wire::ServiceSpec {
     let mut spec = web();
     let placement = wire::Placement {

@@ -1,6 +1,7 @@
-//! Writes: plan against the newest state, propose as one group, plan again when the state moved meanwhile.
+//! The write path, with optimistic concurrency. A write is planned against the latest local state and
+//! proposed as one guarded group. If a concurrent change makes a guard fail, the write is planned again.
 //!
-//! Every writing call carries a request id; a repeat gets the first answer.
+//! Every write carries a request id. A retry with the same id returns the result of the first attempt.
 
 use std::sync::{Arc, PoisonError};
 
@@ -18,10 +19,10 @@ use tonic::{Request, Status};
 use super::{Api, fault};
 use crate::machine::Reply;
 
-/// Times a write is planned anew because something changed between reading and writing.
+/// Maximum number of times that a write is planned when it keeps conflicting with concurrent changes.
 const ATTEMPTS_MAX: usize = 8;
 
-/// Who asks, under which request id, and what for.
+/// The context of a write: its request id, its caller and action, and whether it is a dry run.
 #[derive(Debug, Clone)]
 pub(crate) struct Intent {
     pub(crate) request: RequestId,
@@ -29,16 +30,17 @@ pub(crate) struct Intent {
     extent: Extent,
 }
 
-/// Whether an intent is carried out.
+/// Whether a write is committed or only validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Extent {
     Full,
-    /// Refused where it would be, and not written.
+    /// Dry run: fails as the real write would, but proposes no entry.
     Plan,
 }
 
 impl Intent {
-    /// `action` in the words of the command line: `service update web`.
+    /// Creates the context for a caller's request. `action` is phrased as a CLI command, such as `service
+    /// update web`.
     pub(crate) fn new(caller: &Caller, request_id: &str, action: String) -> Result<Self, Status> {
         let request = request_id.parse().map_err(|error| match request_id {
             "" => Invalid::new("request_id", "is missing: every writing call carries one"),
@@ -54,7 +56,7 @@ impl Intent {
         })
     }
 
-    /// A write that the leader makes by itself.
+    /// Creates the context for a write that the leader initiates, with a new request id.
     pub(crate) fn of_leader(api: &Api, action: String) -> Self {
         Self {
             request: api.with_ids(|ids| ids.request(api.inner.leader.now())),
@@ -66,7 +68,7 @@ impl Intent {
         }
     }
 
-    /// The same, where the caller may ask for no more than a refusal.
+    /// Makes the write a dry run if `dry_run` is set.
     pub(crate) const fn only_planned_if(mut self, dry_run: bool) -> Self {
         if dry_run {
             self.extent = Extent::Plan;
@@ -74,7 +76,7 @@ impl Intent {
         self
     }
 
-    /// The name under which the operator is remembered as a writer.
+    /// Returns the name under which the caller is recorded as a writer.
     pub(crate) fn writer(&self) -> String {
         match &self.cause.actor {
             shoal_proto::object::Actor::Operator(name) => name.clone(),
@@ -84,7 +86,7 @@ impl Intent {
     }
 }
 
-/// The newest level that the client supports.
+/// Returns the newest level that the client supports.
 pub(crate) fn client_level<T>(request: &Request<T>) -> u32 {
     let announced = request.metadata().get(wire::LEVEL_METADATA);
     level::of_peer(
@@ -94,7 +96,8 @@ pub(crate) fn client_level<T>(request: &Request<T>) -> u32 {
     )
 }
 
-/// Puts back the fields of `stored` that a client at `level` has lost from `requested`, because it does not know them.
+/// Copies into `requested` the fields of `stored` that a client at `level` does not know and has therefore
+/// dropped.
 pub(crate) fn keep_newer_fields<M: prost::Name>(stored: &M, requested: M, level: u32) -> Result<M, Status> {
     wire::schema::keep_newer_fields(stored, requested, level).map_err(|field| {
         Status::failed_precondition(format!(
@@ -105,29 +108,30 @@ pub(crate) fn keep_newer_fields<M: prost::Name>(stored: &M, requested: M, level:
     })
 }
 
-/// Who calls, and what was asked.
+/// Splits a request into its authenticated caller and its message.
 pub(crate) fn open<T>(request: Request<T>) -> Result<(Caller, T), Status> {
     let caller = Caller::from_request(&request)?.clone();
     Ok((caller, request.into_inner()))
 }
 
-/// Whether the state that a write is planned against is known to be the newest.
+/// Whether a read barrier has confirmed that the local state is up to date.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Newest {
     Assumed,
     Confirmed,
 }
 
-/// What was written, or nothing where nothing had to be.
+/// The result of a successful write. `written` is empty for a no-op or a dry run.
 pub(crate) struct Outcome {
     pub(crate) index: u64,
     pub(crate) written: Vec<Written>,
-    /// At or after the write.
+    /// The state at or after the write.
     pub(crate) state: Arc<State>,
 }
 
 impl Api {
-    /// Plans and writes one group, whole or not at all. An empty group writes nothing and is fine.
+    /// Plans one group and commits it atomically, retrying on transient conflicts. An empty group succeeds
+    /// without a log entry.
     pub(crate) async fn write(
         &self,
         intent: &Intent,
@@ -145,7 +149,8 @@ impl Api {
             let carried_out = intent.extent == Extent::Full;
             let writes = carried_out && planned.as_ref().is_ok_and(|group| !group.is_empty());
             if !writes && newest == Newest::Assumed {
-                // Guards see to a write; a refusal, or that there is nothing to do, must be true of the newest state.
+                // Guards protect a write from stale state. An error, a no-op or a dry run has no guards, so
+                // plan it again after a read barrier.
                 self.inner
                     .raft
                     .read_barrier()
@@ -191,7 +196,7 @@ impl Api {
         })
     }
 
-    /// Writes one entry and reads the machine's answer.
+    /// Proposes one log entry and decodes the state machine's reply.
     pub(crate) async fn propose(&self, mut proposal: Proposal) -> Result<Reply, Status> {
         let entry = self.inner.machine.state().encode_entry(&mut proposal);
         let entry = entry.map_err(|error| fault::encode(&error))?;
@@ -224,14 +229,14 @@ impl Api {
         })
     }
 
-    /// A fresh id source, for the few places that make ids outside a write.
+    /// Runs `make` with the API's id source, for ids that are needed outside a write.
     pub(crate) fn with_ids<R>(&self, make: impl FnOnce(&mut IdSource) -> R) -> R {
         make(&mut self.inner.ids.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 impl Outcome {
-    /// The first written object of a kind.
+    /// Returns the first written object of the given kind.
     pub(crate) fn first(&self, kind: Kind) -> Option<&Written> {
         self.written.iter().find(|written| written.key.kind() == kind)
     }
@@ -243,7 +248,7 @@ impl Outcome {
         }
     }
 
-    /// The answer to a creation.
+    /// Builds the response to a create request.
     pub(crate) fn created(&self, kind: Kind) -> Result<wire::Created, Status> {
         let written = self
             .first(kind)
@@ -256,7 +261,7 @@ impl Outcome {
     }
 }
 
-/// An object's id, or a registry's host.
+/// Returns the id part of an object key. A registry's id is its host.
 pub(crate) fn id_of(key: &ObjectKey) -> String {
     match key {
         ObjectKey::Cluster => "cluster".to_owned(),
@@ -274,7 +279,8 @@ pub(crate) fn id_of(key: &ObjectKey) -> String {
     }
 }
 
-/// Whether another plan may fare better: something moved, or an automatic port, address or subnet went to somebody else.
+/// Returns whether planning again may resolve the conflict: an object changed, or a concurrent write took an
+/// automatically allocated port, address or subnet.
 const fn is_passing(conflict: &Conflict) -> bool {
     matches!(
         conflict,
@@ -286,7 +292,7 @@ const fn is_passing(conflict: &Conflict) -> bool {
     )
 }
 
-/// The version a caller saw must still be there; zero stands for whatever is there.
+/// Fails with `Aborted` unless the version that the caller read is still current. Zero matches any version.
 pub(crate) fn check_version(what: &str, seen: u64, found: u64) -> Result<(), Status> {
     if seen == 0 || seen == found {
         return Ok(());

@@ -1,6 +1,8 @@
-//! Who gets a certificate, and under which name: decided from the state, as a group of changes and the identity to sign.
+//! Admission of certificate requests. Decides from the state whether to issue a certificate, and returns the
+//! identity to sign with the changes to commit.
 //!
-//! Nothing is signed before the group is committed: a certificate that exists is one whose key the state knows.
+//! The caller must commit the changes before it signs, so that the state records the key of every node
+//! certificate that exists.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,44 +21,45 @@ use shoal_proto::time::Timestamp;
 use super::authority::Authority;
 use super::token::{Admitted, TokenRefused, check_token, use_token};
 
-/// Nodes in a cluster.
+/// Maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 2_000;
-/// A clock that differs by more is warned about.
+/// Clock skew above which the requester gets a warning.
 const SKEW_WARN_MS: u64 = 5_000;
-/// A clock that is behind by more could not use the certificate, which is back-dated by an hour.
+/// A requester is rejected if its clock is further behind than this. Certificates are backdated by only one
+/// hour, so it could not use its certificate.
 const SKEW_REFUSE_MS: u64 = 55 * 60 * 1_000;
-/// Characters of a host's name.
+/// Maximum length of a hostname, in bytes.
 const HOSTNAME_MAX: usize = 253;
-/// Labels given at join, and the length of each key and value.
+/// Maximum number of labels in a join request. `LABEL_LEN_MAX` limits each key and value, in bytes.
 const LABELS_MAX: usize = 64;
 const LABEL_LEN_MAX: usize = 256;
 
-/// What somebody who asks for a certificate says and shows.
+/// A request for a first certificate, with the requester's credentials and host details.
 #[derive(Debug, Clone)]
 pub struct Application {
-    /// The token; none for a manager that asks for the agent of its own host.
+    /// The join token. `None` if a manager requests the certificate for the agent on its own host.
     pub token: Option<JoinToken>,
     /// SHA-256 of the public key to certify.
     pub key: Digest,
-    /// The certificate the connection showed, if the state knows its holder by that key.
+    /// The identity that the connection authenticated as, if the state records its key.
     pub caller: Option<Identity>,
-    /// Where the request comes from.
+    /// The source address of the request.
     pub address: Option<IpAddr>,
-    /// The host's name.
+    /// The requester's hostname.
     pub hostname: String,
-    /// SHA-256 of its machine-id.
+    /// SHA-256 of the host's machine id.
     pub machine: Option<Digest>,
     /// Labels for a new node.
     pub labels: BTreeMap<String, String>,
-    /// The applicant's clock.
+    /// The requester's system time.
     pub clock: Timestamp,
-    /// The newest level that the applicant supports.
+    /// The newest level that the requester supports.
     pub level: u32,
-    /// Set by an agent that keeps its node id.
+    /// Set by an agent that wants to keep its node id after a cluster restore.
     pub reconnection: Option<Reconnection>,
 }
 
-/// An agent that is already a node, and that asks a restored cluster for a certificate.
+/// An existing agent's claim to its node in a restored cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct Reconnection {
     /// The agent's node.
@@ -65,45 +68,45 @@ pub struct Reconnection {
     pub has_manager: bool,
 }
 
-/// Somebody is admitted once `group` is committed.
+/// An approved certificate request. It takes effect once `group` is committed.
 #[derive(Debug)]
 pub struct Admission {
-    /// The name to sign.
+    /// The identity to put in the certificate.
     pub identity: Identity,
-    /// What must be written first; empty when nothing changes.
+    /// The changes to commit before signing. May be empty.
     pub group: Group,
-    /// For the operator who joins.
+    /// Warnings for the operator who runs the join.
     pub warnings: Vec<String>,
 }
 
-/// Somebody is not admitted.
+/// The reason why a certificate request is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// There is no cluster in the state.
+    /// The state has no cluster object yet.
     #[error("this manager holds no cluster yet")]
     NoCluster,
-    /// No token where one is needed.
+    /// The request needs a join token and has none.
     #[error("a join token is needed: print one with `shoal cluster join-token worker` on a manager")]
     TokenNeeded,
-    /// A bad token.
+    /// The join token is invalid.
     #[error(transparent)]
     Token(#[from] TokenRefused),
-    /// A token made for one node, used by another.
+    /// The token is bound to a different node.
     #[error("the join token is for node {0} only")]
     OtherNode(NodeId),
-    /// The node is gone or going.
+    /// The node has been removed.
     #[error("node {0} is not a member any more: join again with --reset")]
     Gone(NodeId),
-    /// The key was replaced or taken away while the call was on its way.
+    /// The caller's key was replaced or revoked while the request was in flight.
     #[error("the key that asks for this renewal is not that of node {0} any more")]
     Stale(NodeId),
-    /// The clocks are too far apart.
+    /// The requester's clock is too far behind the cluster's.
     #[error("this host's clock is {behind_s} s behind the cluster's: set it, then join again")]
     Clock {
-        /// How far.
+        /// The difference, in seconds.
         behind_s: u64,
     },
-    /// A manager could not read the log.
+    /// The joining manager is too old to read the log.
     #[error(
         "the cluster is at level {level}, which this manager does not support: upgrade Shoal on this host first"
     )]
@@ -111,38 +114,38 @@ pub enum Refusal {
         /// The cluster's level.
         level: u32,
     },
-    /// The cluster has removed the node, or knows it by another key.
+    /// The reconnecting node was removed, or has a different recorded key.
     #[error(
         "node {0} was removed, or the cluster knows it by another key: run `shoal-agent leave --force`, which removes its \
          containers, and join again"
     )]
     NotReconnectable(NodeId),
-    /// The host's manager would go on with the lost cluster, and would lead its agent back there.
+    /// The host still has a manager of the lost cluster, which would redirect the agent back to that cluster.
     #[error(
         "this host's manager still holds the state of the lost cluster: delete it with `shoal-manager leave --force`, then \
          reconnect"
     )]
     FormerManager,
-    /// The host has the machine id of a node that is up.
+    /// The host has the same machine id as a live node.
     #[error(
         "this host has the machine id of node {0}, so it is a clone. Give it its own with `rm -f /etc/machine-id \
          /var/lib/dbus/machine-id && systemd-machine-id-setup && systemctl try-restart shoal-agent shoal-manager`, then join again"
     )]
     Clone(String),
-    /// A bound is reached.
+    /// A size or count limit is exceeded.
     #[error("{what}: at most {max}")]
     TooMany {
-        /// Of what.
+        /// The quantity that is limited.
         what: &'static str,
-        /// How many there may be.
+        /// The limit.
         max: usize,
     },
 }
 
-/// Decides about a first certificate.
+/// Validates a request for a first certificate, and plans the changes that record the requester.
 ///
 /// # Errors
-/// Why there is none.
+/// Returns the reason for rejecting the request.
 pub fn admit(
     state: &State,
     authority: &Authority,
@@ -194,21 +197,21 @@ pub fn admit(
     })
 }
 
-/// What a daemon has on its disk.
+/// The key and the trust roots that a daemon has on disk.
 #[derive(Debug, Clone, Copy)]
 pub struct Held {
-    /// SHA-256 of its public key.
+    /// SHA-256 of the public key to certify.
     pub key: Digest,
-    /// SHA-256 of the roots that it believes; none from a build that does not say.
+    /// SHA-256 of the root certificates that the daemon trusts. `None` if its build does not report them.
     pub roots: Option<Digest>,
-    /// SHA-256 of the key that it called with.
+    /// SHA-256 of the public key that the daemon authenticated with.
     pub shown: Option<Digest>,
 }
 
-/// Decides about a fresh certificate for `caller`.
+/// Validates a certificate renewal by `caller`, and plans the changes that record its key and roots.
 ///
 /// # Errors
-/// When the node is gone or has another key by now, or the clocks are too far apart.
+/// Fails if the node was removed, its key has been replaced, or its clock is too far behind.
 pub fn renew(
     state: &State,
     caller: &Identity,
@@ -260,8 +263,13 @@ fn who(
     }
 }
 
-/// The node the applicant is or becomes: the one its host's other daemon is, the one that has this key already (the first
-/// answer was lost), the one the token was made for, or a new one.
+/// Finds or creates the requester's node. The first of these that applies is used:
+///
+/// 1. The node of the other daemon on the same host, or the node that the token is bound to. The two must
+///    agree.
+/// 2. The node that a reconnecting agent claims.
+/// 3. The node that already has this key, which means that the response to an earlier request was lost.
+/// 4. A new node.
 fn place(
     state: &State,
     application: &Application,
@@ -307,7 +315,8 @@ fn place(
     Ok(new_node(id.unwrap_or_else(|| ids.node(now)), application, now))
 }
 
-/// Whether a live node at another address has the applicant's machine id. The same host may join again under a new id.
+/// Returns whether `node` is live, has the requester's machine id and is at another address. The same host
+/// may join again under a new id.
 fn is_clone_of(application: &Application, node: &Node) -> bool {
     let machine = node.status.description.as_ref().map(|known| known.machine);
     let is_live = node.status.state == NodeState::Ready
@@ -318,8 +327,9 @@ fn is_clone_of(application: &Application, node: &Node) -> bool {
         && application.address != node.status.addr
 }
 
-/// The node of a reconnecting agent, or `None` if it joined after the backup and is to be created. A join token alone never
-/// takes over a known node: the agent must have its recorded key.
+/// Returns the node of a reconnecting agent, or `None` if the node joined after the backup and must be
+/// created. A join token alone can never take over an existing node: the agent must also have the recorded
+/// key.
 fn reconnect(state: &State, claim: Reconnection, key: Digest) -> Result<Option<Node>, Refusal> {
     let cluster = state.cluster().ok_or(Refusal::NoCluster)?;
     let known = state.node(claim.node);
@@ -384,8 +394,9 @@ fn with(mut node: Node, role: Role, held: Held) -> Node {
     node
 }
 
-/// A manager's new key takes the place of the old one only when it calls with it: one that took itself for superseded
-/// after a lost answer would wipe its log.
+/// Records a manager's key in two steps. A new key is stored as `manager_next`, and replaces the current key
+/// only once the manager authenticates with it. Otherwise a lost response would leave the manager with a
+/// superseded key, and it would wipe its log.
 fn with_next(mut node: Node, held: Held) -> Node {
     let keys = &mut node.plan.keys;
     keys.manager = keys
@@ -460,7 +471,7 @@ fn check_clock(theirs: Timestamp, now: Timestamp) -> Result<Vec<String>, Refusal
     )])
 }
 
-/// Other nodes that look like this host.
+/// Returns warnings about other nodes with the same hostname or machine id.
 fn look_alikes(state: &State, node: &Node, application: &Application) -> Vec<String> {
     let mut warnings = Vec::new();
     for other in state.nodes().filter(|other| other.id != node.id) {
@@ -484,5 +495,5 @@ fn look_alikes(state: &State, node: &Node, application: &Application) -> Vec<Str
     warnings
 }
 
-/// Warnings in one answer.
+/// Maximum number of duplicate-node warnings in a response.
 const WARNINGS_MAX: usize = 8;

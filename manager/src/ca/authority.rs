@@ -1,6 +1,6 @@
-//! The root certificate and its key: made once, then used to sign.
+//! The root CA: creates the root certificate and key, and signs certificates with them.
 //!
-//! Knows nothing of tokens or nodes. Nothing of a request but its public key reaches a certificate.
+//! This module does not check tokens or nodes. Only the public key of a CSR ends up in a certificate.
 
 use std::time::Duration;
 
@@ -17,26 +17,26 @@ use shoal_proto::time::Timestamp;
 
 use super::request::PublicKey;
 
-/// How long a root certificate is good: twenty years, as Swarm's.
+/// Lifetime of a root certificate: twenty years, as in Swarm.
 pub const ROOT_LIFETIME_MS: u64 = 20 * 365 * 24 * 3_600 * 1_000;
-/// Bytes of a serial number; the first bit stays zero so that it is positive.
+/// Length of a serial number in bytes. The top bit is cleared to keep the number positive.
 const SERIAL_LEN: usize = 16;
 
-/// The authority cannot be made, read or used.
+/// An error in creating, loading or using the root CA.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// Its key.
+    /// The private key cannot be generated or parsed.
     #[error("certificate authority: {0}")]
     Key(#[from] KeyError),
-    /// Its certificate.
+    /// A certificate is malformed.
     #[error("certificate authority: {0}")]
     Certificate(#[from] MalformedCertificate),
-    /// Signing.
+    /// Signing failed.
     #[error("certificate authority cannot sign")]
     Sign(#[from] rcgen::Error),
 }
 
-/// The root certificate with its key.
+/// The root certificate and its private key.
 #[derive(Debug)]
 pub struct Authority {
     root: Root,
@@ -45,10 +45,10 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// A new authority for a new cluster.
+    /// Generates a new root CA for a cluster.
     ///
     /// # Errors
-    /// When there are no random numbers.
+    /// Fails if the system's random number generator fails.
     pub fn create(cluster: ClusterId, now: Timestamp) -> Result<Self, AuthorityError> {
         let key = PrivateKey::generate()?;
         let mut params = CertificateParams::default();
@@ -68,10 +68,10 @@ impl Authority {
         })
     }
 
-    /// Reads it from the state.
+    /// Loads the root CA from its stored form.
     ///
     /// # Errors
-    /// When the state holds no authority that can be read.
+    /// Fails if the stored certificate or key cannot be parsed.
     pub fn from_state(stored: &RootCa) -> Result<Self, AuthorityError> {
         Ok(Self {
             root: Root::from_pem(&stored.certificate_pem)?,
@@ -80,13 +80,13 @@ impl Authority {
         })
     }
 
-    /// The same, whose certificates say where the log stands.
+    /// Sets the log position that is embedded in the certificates that this authority signs.
     #[must_use]
     pub fn at(self, at: SignedAt) -> Self {
         Self { at, ..self }
     }
 
-    /// What the state keeps.
+    /// Returns the form that is stored in the cluster state.
     #[must_use]
     pub fn to_state(&self) -> RootCa {
         RootCa {
@@ -95,7 +95,7 @@ impl Authority {
         }
     }
 
-    /// The root certificate.
+    /// Returns the root certificate.
     #[must_use]
     pub const fn root(&self) -> &Root {
         &self.root
@@ -105,10 +105,11 @@ impl Authority {
         &self.key
     }
 
-    /// Signs: this key is that identity's, from an hour ago until `lifetime_ms` from now.
+    /// Issues a certificate that binds `key` to `identity`. It is valid from one hour before `now` until
+    /// `lifetime_ms` after it.
     ///
     /// # Errors
-    /// When signing fails.
+    /// Fails if signing fails.
     pub fn sign(
         &self,
         key: &PublicKey,
@@ -132,7 +133,7 @@ impl Authority {
             .push(DnType::from_oid(&SignedAt::ATTRIBUTE), self.at.to_string());
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        // Whoever listens also dials.
+        // Daemons use the same certificate as TLS server and as TLS client.
         params.extended_key_usages = vec![
             ExtendedKeyUsagePurpose::ServerAuth,
             ExtendedKeyUsagePurpose::ClientAuth,

@@ -114,7 +114,7 @@ fn each_token_admits_its_own_role_and_no_other() {
             .unwrap();
         assert_eq!(identity.role(), role);
     }
-    // The worker's secret under the manager's name is not a manager's secret.
+    // The worker secret is not valid in a token that claims the manager role.
     let worker = house.token(Role::Worker);
     let forged = JoinToken::new(worker.root(), Role::Manager, *worker.secret());
     let refused = house
@@ -448,7 +448,7 @@ fn standing_follows_the_recorded_key() {
         Standing::Superseded
     );
     let node = house.state.node(manager.node().unwrap()).unwrap().clone();
-    // A worker's certificate with the manager's key does not exist.
+    // The manager's key is not valid for the worker identity of the same node.
     let as_worker = Identity {
         subject: Subject::Worker(node.id),
         ..manager

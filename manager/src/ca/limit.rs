@@ -1,26 +1,27 @@
-//! How often certificates may be asked for: per source and in all, because a leaked token must not fill the state.
+//! Rate limiter for certificate requests, so that a leaked token cannot flood the state with nodes.
 //!
-//! Judged by a monotonic clock that the caller reads.
+//! Uses one token bucket per source address and a global one. The caller supplies the monotonic time.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-/// Seconds of requests that may come at once: from one address, and in all.
+/// Burst sizes of the per-address and global buckets, in seconds of their respective rates.
 const SOURCE_BURST_S: f64 = 30.0;
 const GLOBAL_BURST_S: f64 = 20.0;
-/// The part of the whole rate that one address gets.
+/// The fraction of the global rate that one address may use.
 const SOURCE_SHARE: f64 = 0.1;
-/// Addresses remembered; when there are more, those that are idle are forgotten.
+/// Maximum number of tracked addresses. At the limit, idle addresses are evicted, and new ones are rejected
+/// if none is idle.
 const SOURCES_MAX: usize = 4_096;
 
-/// Too many requests.
+/// The rate limit is exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many certificate requests {0}: wait a moment and try again")]
 pub struct Limited(&'static str);
 
-/// Counts requests.
+/// A token-bucket rate limiter with a global and a per-address limit.
 #[derive(Debug)]
 pub struct RateLimit {
     buckets: Mutex<Buckets>,
@@ -48,7 +49,7 @@ impl Bucket {
 }
 
 impl RateLimit {
-    /// Allows `per_s` requests each second in all. Starts with full buckets.
+    /// Creates a limiter that allows `per_s` requests per second in total. The buckets start full.
     #[must_use]
     pub fn new(per_s: u32, now: Instant) -> Self {
         let per_s = f64::from(per_s);
@@ -65,10 +66,10 @@ impl RateLimit {
         }
     }
 
-    /// Counts one request.
+    /// Takes one token for a request from `source`.
     ///
     /// # Errors
-    /// When it is one too many; it is not counted then.
+    /// Fails if either limit is exceeded. A rejected request consumes no token.
     pub fn take(&self, source: Option<IpAddr>, now: Instant) -> Result<(), Limited> {
         let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let per_s = buckets.per_s;

@@ -1,4 +1,5 @@
-//! What the state says of a certificate's holder, asked at every call.
+//! Looks up whether a certificate's holder is still a cluster member. The authorization layer checks this on
+//! every request.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,9 +8,9 @@ use shoal_core::state::State;
 use shoal_proto::digest::Digest;
 use shoal_proto::identity::{Identity, Members, SignedAt, Standing, Subject};
 
-/// The standing of `identity`, who showed the key with this digest.
+/// Returns the membership state of `identity`, which authenticated with the key that has the digest `key`.
 ///
-/// Operators are believed by their certificate, until a rotation of the root begins: the state holds no operators.
+/// The state does not record operators, so an operator's certificate is trusted until a root rotation begins.
 #[must_use]
 pub fn standing(state: &State, identity: &Identity, key: &Digest) -> Standing {
     let Some(cluster) = state.cluster() else {
@@ -47,8 +48,9 @@ pub fn standing(state: &State, identity: &Identity, key: &Digest) -> Standing {
     }
 }
 
-/// The same, by a state that may be behind. Were it to turn away a key that it has yet to hear of, it would never hear of
-/// it from a leader that has this key.
+/// Like `standing`, for a state that may lag behind the leader's. An unrecorded key is `Unknown` rather than
+/// `Superseded` if its certificate is newer than the state. Otherwise a follower would reject a leader that
+/// has a new key, and would never receive the entry that records the key.
 #[must_use]
 pub fn standing_so_far(state: &State, identity: &Identity, key: &Digest, signed_at: SignedAt) -> Standing {
     match standing(state, identity, key) {
@@ -57,7 +59,7 @@ pub fn standing_so_far(state: &State, identity: &Identity, key: &Digest, signed_
     }
 }
 
-/// How far a state has come.
+/// Returns the log position of a state: the cluster's incarnation and the applied index.
 #[must_use]
 pub fn moment(state: &State) -> SignedAt {
     SignedAt {
@@ -66,7 +68,7 @@ pub fn moment(state: &State) -> SignedAt {
     }
 }
 
-/// [`standing_so_far`] of whatever state is current.
+/// A membership lookup that applies [`standing_so_far`] to the current state, which the closure returns.
 pub struct StateMembers<F>(pub F);
 
 impl<F> fmt::Debug for StateMembers<F> {

@@ -1,7 +1,21 @@
-//! The cluster's certificate authority: who is admitted, under which name, for how long.
+//! The cluster's certificate authority. Decides which hosts and operators get a certificate, with which
+//! identity and lifetime.
 //!
-//! Decides from a state and signs; it proposes nothing itself and sees no connection. Only the public key of a request is
-//! ever used: the subject is made here.
+//! A first certificate is issued in these steps:
+//!
+//! 1. `limit` rate-limits the request.
+//! 2. `request` verifies the CSR and extracts its public key. All other CSR fields are ignored, because the
+//!    CA chooses the subject.
+//! 3. `token` validates the join token, which determines the role.
+//! 4. `admit` finds or creates the node, and returns the changes that record its key.
+//! 5. The gRPC handler commits those changes through Raft.
+//! 6. `authority` signs the certificate.
+//!
+//! There are no certificate revocation lists. On every request, `members` compares the caller's key with the
+//! key that the state records for its node, so removing a node or replacing its key takes effect immediately.
+//! `rotation` replaces the root certificate in stages.
+//!
+//! This module only reads the state and signs. The gRPC handlers own the connections and make the proposals.
 
 mod admit;
 mod authority;

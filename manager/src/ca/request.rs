@@ -1,33 +1,34 @@
-//! Certificate requests: proof of possession is checked, the public key is taken, everything else is dropped unread.
+//! Parses certificate signing requests (CSRs). Verifies proof of possession, extracts the public key and
+//! ignores all other fields.
 
 use rcgen::{PublicKeyData as _, SubjectPublicKeyInfo};
 use shoal_proto::digest::Digest;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer as _;
 
-/// Longer requests are refused before they are parsed.
+/// Maximum size of a CSR. Larger ones are rejected before parsing.
 pub const CSR_MAX_BYTES: usize = 4 * 1_024;
-/// The public key of P-256, uncompressed: a tag and two coordinates.
+/// Length of an uncompressed P-256 public key: a tag byte and two coordinates.
 const POINT_LEN: usize = 65;
 
-/// A request that is not signed.
+/// The reason why a CSR is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CsrError {
-    /// Too long.
+    /// The CSR exceeds the size limit.
     #[error("the certificate request has {0} bytes, at most {CSR_MAX_BYTES} are read")]
     TooLong(usize),
-    /// Not PKCS#10.
+    /// The CSR is not DER-encoded PKCS#10.
     #[error("the certificate request is not PKCS#10 in DER")]
     Encoding,
-    /// Not our kind of key.
+    /// The key is not an ECDSA P-256 key.
     #[error("the certificate request's key is not ECDSA P-256, the only kind accepted")]
     Kind,
-    /// Somebody else's key.
+    /// The signature does not match the CSR's own key.
     #[error("the certificate request is not signed by its own key")]
     Possession,
 }
 
-/// A public key whose owner has proved possession.
+/// A public key from a CSR with a verified proof of possession.
 #[derive(Debug, Clone)]
 pub struct PublicKey {
     spki: SubjectPublicKeyInfo,
@@ -35,10 +36,10 @@ pub struct PublicKey {
 }
 
 impl PublicKey {
-    /// Reads a request.
+    /// Parses and verifies a DER-encoded CSR.
     ///
     /// # Errors
-    /// When it is no request for a P-256 key, signed by that key.
+    /// Fails unless the CSR is for a P-256 key and is signed by that key.
     pub fn from_request(der: &[u8]) -> Result<Self, CsrError> {
         if der.len() > CSR_MAX_BYTES {
             return Err(CsrError::TooLong(der.len()));
@@ -48,7 +49,8 @@ impl PublicKey {
             return Err(CsrError::Encoding);
         }
         let info = &request.certification_request_info.subject_pki;
-        // The kind first: verifying a huge key of another kind would cost us, not the sender.
+        // Check the key type before the signature. Verifying a huge key of another type would let a sender
+        // waste the manager's CPU.
         let spki = SubjectPublicKeyInfo::from_der(info.raw).map_err(|_| CsrError::Kind)?;
         if spki.algorithm() != &rcgen::PKCS_ECDSA_P256_SHA256 || spki.der_bytes().len() != POINT_LEN {
             return Err(CsrError::Kind);
@@ -60,7 +62,7 @@ impl PublicKey {
         })
     }
 
-    /// SHA-256 of the public key (SubjectPublicKeyInfo, DER).
+    /// Returns the SHA-256 of the DER-encoded `SubjectPublicKeyInfo`.
     #[must_use]
     pub const fn digest(&self) -> Digest {
         self.digest

@@ -1,7 +1,12 @@
-//! The replacement of the root: all nodes learn to believe the next one, all get certificates of it, the old one goes.
+//! Root CA rotation, in two stages:
 //!
-//! A stage ends only when every daemon has said that it is on its disk. So nobody is ever shown a certificate that it cannot
-//! check, and a node that is away holds the rotation up rather than lose its cluster.
+//! 1. `Announced`: every daemon adds the new root to its trusted roots. The old root still signs node
+//!    certificates.
+//! 2. `Retiring`: the new root signs, and every daemon renews its certificate. The old root is then dropped.
+//!
+//! A stage ends only when every daemon has confirmed that the stage's roots are on its disk, so no daemon
+//! ever sees a certificate that it cannot verify. An offline node delays the rotation instead of being locked
+//! out.
 
 use shoal_core::state::State;
 use shoal_proto::cluster::{Cluster, RootCa, RootRotation, ShutOut};
@@ -11,11 +16,11 @@ use shoal_proto::node::Node;
 
 use super::token::rotate_token;
 
-/// Nodes that are named where more are waited for.
+/// Maximum number of pending nodes that the progress message names.
 const NAMED_MAX: usize = 5;
 
-/// Announces `next`, unless a rotation is under way. Tokens and operators end now: later they could still be exchanged for
-/// certificates of the new root.
+/// Starts a rotation to the root `next`, unless one is in progress. Join tokens and operator certificates are
+/// revoked immediately, because they could otherwise be exchanged for certificates of the new root.
 pub fn begin(cluster: &mut Cluster, next: RootCa, shut_out: ShutOut) {
     if cluster.rotation.is_some() {
         return;
@@ -27,13 +32,13 @@ pub fn begin(cluster: &mut Cluster, next: RootCa, shut_out: ShutOut) {
     }
 }
 
-/// Digest of the roots that every daemon is to hold.
+/// Returns the digest of the root bundle that every daemon must have.
 #[must_use]
 pub fn wanted(cluster: &Cluster) -> Digest {
     Digest::of(cluster.roots_pem().as_bytes())
 }
 
-/// Whether the node's daemon of this role has to renew for the sake of the roots.
+/// Returns whether the node's daemon for `role` must renew its certificate to get the current roots.
 #[must_use]
 pub fn is_behind(cluster: &Cluster, node: &Node, role: Role) -> bool {
     lacks(cluster, wanted(cluster), node, role)
@@ -48,7 +53,8 @@ fn lacks(cluster: &Cluster, wanted: Digest, node: &Node, role: Role) -> bool {
     key.is_some() && held.map_or(cluster.rotation.is_some(), |held| held != wanted)
 }
 
-/// Who signs for this role. Nobody waits for a workstation, so it is given at once what outlasts the rotation.
+/// Returns the root that signs certificates for `role`. A rotation does not wait for operators, so they get
+/// certificates of the new root from the first stage on.
 #[must_use]
 pub const fn signer(cluster: &Cluster, role: Role) -> &RootCa {
     match (&cluster.rotation, role) {
@@ -57,7 +63,8 @@ pub const fn signer(cluster: &Cluster, role: Role) -> &RootCa {
     }
 }
 
-/// The cluster in the next stage, once nobody is waited for.
+/// Returns the cluster object in the next stage. Returns `None` if no rotation is in progress or a node is
+/// still pending.
 #[must_use]
 pub fn advance(state: &State) -> Option<Cluster> {
     let cluster = state.cluster()?;
@@ -76,7 +83,7 @@ pub fn advance(state: &State) -> Option<Cluster> {
     Some(next)
 }
 
-/// How far it is, in words; none while no rotation is under way.
+/// Describes the rotation's progress for display. Returns `None` if no rotation is in progress.
 #[must_use]
 pub fn progress(state: &State) -> Option<String> {
     let cluster = state.cluster()?;

@@ -1,5 +1,8 @@
-//! The secrets of join tokens: derived from the authority's key, so that they can be printed again and are stored nowhere;
-//! one-use secrets are random, or derived from the request that asked for them, and only their digests are stored.
+//! Creates and validates join tokens.
+//!
+//! The secret of a reusable token is an HMAC of its role and generation, keyed with the CA's private key. It
+//! can therefore be printed again without being stored. The secret of a one-use token is random, or derived
+//! from the id of the request that created it, and the state stores only its digest.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hmac;
@@ -11,63 +14,64 @@ use shoal_proto::time::Timestamp;
 
 use super::authority::Authority;
 
-/// One-use tokens that may be open at once.
+/// Maximum number of one-use tokens that are unused and unexpired.
 const OPEN_TOKENS_MAX: usize = 100;
-/// Used and expired tokens remembered beside them; the oldest go first.
+/// Maximum number of used or expired tokens to keep as well. The oldest are deleted first.
 const ENDED_TOKENS_MAX: usize = 100;
 
-/// What a good token admits.
+/// The access that a valid token grants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Admitted {
-    /// As what.
+    /// The role to join as.
     pub role: Role,
-    /// The node it is meant for, if it is for one.
+    /// The node that the token is bound to, if any.
     pub node: Option<NodeId>,
-    /// The one-use token it was, to be struck off.
+    /// For a one-use token, the digest of its secret, which identifies the token to mark as used.
     pub one_use: Option<Digest>,
 }
 
-/// A token is refused. Says what to do, and nothing that helps to guess.
+/// The reason why a join token is rejected. The messages give a remedy, but no detail that would help to
+/// guess a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenRefused {
-    /// Of another cluster.
+    /// The token is for another cluster's root CA.
     #[error("the join token is of another cluster: print this one's with `shoal cluster join-token {0}`")]
     OtherCluster(Role),
-    /// Wrong or rotated.
+    /// The secret is wrong, or the token has been rotated.
     #[error(
         "the join token is not valid: it was rotated, or never was this cluster's; print the current one with \
          `shoal cluster join-token {0}`"
     )]
     Wrong(Role),
-    /// Shown once more, by somebody else.
+    /// The one-use token has already been used with a different key.
     #[error(
         "the join token was for one use and was used {ago_s} s ago: make another with `shoal cluster join-token {role} \
          --one-use`"
     )]
     Used {
-        /// As what.
+        /// The token's role.
         role: Role,
-        /// Since when.
+        /// Seconds since the token was used.
         ago_s: u64,
     },
-    /// Too late.
+    /// The one-use token has expired.
     #[error(
         "the one-use join token expired {ago_s} s ago: make another with `shoal cluster join-token {role} --one-use`"
     )]
     Expired {
-        /// As what.
+        /// The token's role.
         role: Role,
-        /// Since when.
+        /// Seconds since the token expired.
         ago_s: u64,
     },
 }
 
-/// As many one-use tokens are open as may be.
+/// The limit on outstanding one-use tokens is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{OPEN_TOKENS_MAX} one-use tokens are open already: wait until some have been used or have expired")]
 pub struct TooManyTokens;
 
-/// The token that stays good until it is rotated.
+/// Returns the role's reusable token, which stays valid until it is rotated.
 #[must_use]
 pub fn reusable_token(authority: &Authority, cluster: &Cluster, role: Role) -> JoinToken {
     let generation = match role {
@@ -82,7 +86,7 @@ pub fn reusable_token(authority: &Authority, cluster: &Cluster, role: Role) -> J
     )
 }
 
-/// A token for one use, with what the state keeps of it.
+/// Generates a random one-use token. Returns it with the record to store in the state.
 #[must_use]
 pub fn one_use_token(
     authority: &Authority,
@@ -95,14 +99,14 @@ pub fn one_use_token(
     (token, kept)
 }
 
-/// A token for one use that an operator's request asked for: a repeat of the request gets the same one.
+/// Derives a one-use token from an operator's request id, so that a retry returns the same token.
 #[must_use]
 pub fn requested_token(authority: &Authority, role: Role, request: RequestId) -> JoinToken {
     let secret = derive(authority, &format!("shoal one-use token 1 {role} {request}"));
     JoinToken::new(authority.root().digest(), role, secret)
 }
 
-/// What the state keeps of a token for one use.
+/// Returns the record that the state stores for a one-use token.
 #[must_use]
 pub fn kept(token: &JoinToken, node: Option<NodeId>, expires_at: Timestamp) -> OneUseToken {
     OneUseToken {
@@ -114,10 +118,10 @@ pub fn kept(token: &JoinToken, node: Option<NodeId>, expires_at: Timestamp) -> O
     }
 }
 
-/// Adds a one-use token to the cluster. The newest token of a node is its only one.
+/// Adds a one-use token to the cluster. It replaces any earlier token that is bound to the same node.
 ///
 /// # Errors
-/// When too many are open.
+/// Fails if too many tokens are outstanding.
 pub fn open_token(cluster: &mut Cluster, fresh: OneUseToken, now: Timestamp) -> Result<(), TooManyTokens> {
     let tokens = &mut cluster.one_use_tokens;
     tokens.retain(|token| token.node.is_none() || token.node != fresh.node);
@@ -136,7 +140,8 @@ pub fn open_token(cluster: &mut Cluster, fresh: OneUseToken, now: Timestamp) -> 
     Ok(())
 }
 
-/// Replaces a role's token: the one before and the one-use tokens that operators made for it admit nobody any more.
+/// Rotates a role's reusable token. Also revokes the role's one-use tokens, except those that are bound to a
+/// node.
 pub fn rotate_token(cluster: &mut Cluster, role: Role) {
     let generation = match role {
         Role::Worker => &mut cluster.tokens.worker,
@@ -149,7 +154,7 @@ pub fn rotate_token(cluster: &mut Cluster, role: Role) {
         .retain(|token| token.admits != to_stored(role) || token.node.is_some());
 }
 
-/// Strikes a token off: only `key` may show it again, should the answer be lost.
+/// Marks a one-use token as used. Only `key` may present it again, to retry after a lost response.
 pub(super) fn use_token(cluster: &mut Cluster, secret: &Digest, key: Digest, now: Timestamp) {
     let tokens = cluster.one_use_tokens.iter_mut();
     for token in tokens.filter(|token| token.secret == *secret && token.used.is_none()) {
@@ -157,10 +162,10 @@ pub(super) fn use_token(cluster: &mut Cluster, secret: &Digest, key: Digest, now
     }
 }
 
-/// Judges a token that `key` shows, taking the same time whatever its secret is.
+/// Validates a token that the holder of `key` presents. Secrets are compared in constant time.
 ///
 /// # Errors
-/// Why it admits nobody.
+/// Returns the reason for rejecting the token.
 pub fn check_token(
     authority: &Authority,
     cluster: &Cluster,
