@@ -1,46 +1,47 @@
-//! What a decision is: groups of changes, when to look again, and why. A value that others carry out.
+//! The output of one reconcile pass. The core only returns this value; the caller proposes the changes and
+//! schedules the next pass.
 
 use shoal_proto::reason::Reason;
 use shoal_proto::time::Timestamp;
 
 use crate::state::{Group, ObjectKey};
 
-/// The outcome of one look at a state.
+/// The result of one reconcile pass.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Step {
-    /// What must change; each group is applied whole or not at all.
+    /// The changes to propose. Each group is applied atomically.
     pub groups: Vec<Group>,
-    /// When to look again even if nothing changes; none when only a change can matter.
+    /// The time of the next pass if the state does not change. `None` if no timer is needed.
     pub wake_at: Option<Timestamp>,
-    /// Whether to look again, too, as soon as some node has carried out newer assignments.
+    /// Whether to also run a pass as soon as a node acknowledges newer assignments.
     pub awaits_acks: bool,
-    /// Why, for people; what must be kept is stored on the objects.
+    /// Diagnostics for operators. Reasons that must persist are stored on the objects instead.
     pub notes: Vec<Note>,
 }
 
-/// Something worth saying about an object.
+/// A diagnostic about an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Note {
-    /// About what.
+    /// The affected object.
     pub about: ObjectKey,
-    /// What.
+    /// The reason to report.
     pub reason: Reason,
 }
 
 impl Step {
-    /// Adds a group unless it changes nothing.
+    /// Adds a group unless it has no changes.
     pub fn push(&mut self, group: Group) {
         if !group.is_empty() {
             self.groups.push(group);
         }
     }
 
-    /// Asks for a look no later than `at`.
+    /// Requests another pass no later than `at`.
     pub fn wake_by(&mut self, at: Timestamp) {
         self.wake_at = Some(self.wake_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Says why.
+    /// Adds a diagnostic.
     pub fn note(&mut self, about: ObjectKey, reason: Reason) {
         self.notes.push(Note { about, reason });
     }

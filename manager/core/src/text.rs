@@ -1,4 +1,4 @@
-//! Text for operators: names in place of ids, durations, and shell quoting.
+//! Formatting for operator-facing text: names instead of ids, durations, and shell quoting.
 
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::{Actor, Cause};
@@ -7,26 +7,26 @@ use shoal_proto::time::Timestamp;
 
 use crate::state::State;
 
-/// The host's name; its id where it has none yet, or is gone.
+/// Returns a node's hostname, or its id if the node has no name yet or was removed.
 pub(crate) fn node_name(state: &State, id: NodeId) -> String {
     state
         .node(id)
         .map_or_else(|| id.to_string(), |node| node.name().into_owned())
 }
 
-/// A node as a command takes it: by its name, or by its id where another node has the same name.
+/// Returns the CLI argument that identifies a node: its name, or its id if the name is ambiguous.
 pub(crate) fn node_for_command(state: &State, id: NodeId) -> String {
     let name = node_name(state, id);
     let same = state.nodes().filter(|node| node.name() == name).count();
     if same > 1 { id.to_string() } else { name }
 }
 
-/// The end of an id, as tables show it.
+/// Returns the suffix of a task id that tables display.
 pub(crate) fn short(id: TaskId) -> String {
     id.text()[13..].to_owned()
 }
 
-/// A reason with the names of nodes in place of their ids.
+/// Formats a reason with node names instead of ids.
 pub(crate) fn reason(state: &State, reason: &Reason) -> String {
     let ids: Vec<NodeId> = match reason {
         Reason::NodeDown(id) | Reason::NodeRemoved(id) | Reason::NodeDrained(id) | Reason::Rebalanced(id) => {
@@ -39,7 +39,7 @@ pub(crate) fn reason(state: &State, reason: &Reason) -> String {
             .iter()
             .filter_map(|(obstacle, _)| elsewhere(obstacle))
             .collect(),
-        // Words of the managers speak of nodes by their ids.
+        // Free-form messages from managers refer to nodes by id.
         Reason::Other(text) => text
             .split_whitespace()
             .filter_map(|word| word.parse().ok())
@@ -57,7 +57,7 @@ fn elsewhere(obstacle: &Obstacle) -> Option<NodeId> {
     }
 }
 
-/// Who did it, and what: `stack deploy shop by ann`.
+/// Formats an action and its actor, such as `stack deploy shop by ann`.
 pub(crate) fn cause(cause: &Cause) -> String {
     let what = cause.action.as_str();
     let by = match &cause.actor {
@@ -69,12 +69,13 @@ pub(crate) fn cause(cause: &Cause) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// How long: `35 s`, `4 min`, `2 h`, `3 d`.
+/// Formats the time elapsed since `at`.
 pub(crate) fn since(now: Timestamp, at: Timestamp) -> String {
     span(now.ms_since(at))
 }
 
-/// The same of a number of milliseconds; what is left of a wait is never told as nothing.
+/// Formats a duration as `35 s`, `4 min`, `2 h` or `3 d`. Rounds up to whole seconds, so that a remaining
+/// wait never shows as zero.
 pub(crate) fn span(ms: u64) -> String {
     let seconds = ms.div_ceil(1_000);
     match seconds {
@@ -85,7 +86,7 @@ pub(crate) fn span(ms: u64) -> String {
     }
 }
 
-/// A word of a command line, quoted where a shell would read more than itself in it.
+/// Quotes a command-line argument if it is empty or contains shell metacharacters.
 pub(crate) fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,%+".contains(c);
     if !word.is_empty() && word.chars().all(plain) {

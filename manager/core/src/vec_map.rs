@@ -1,11 +1,11 @@
-//! An ordered map that is one list, for what there is of one node: up to some thousand entries, most of which come at the end.
-//! A tree that is filled in the order of its keys stays half empty.
+//! An ordered map backed by a sorted vector. It is meant for per-node data: up to a few thousand entries,
+//! mostly inserted in key order. A B-tree that is filled in key order stays half empty.
 
-/// Values in the order of their keys.
+/// A map that stores its entries sorted by key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VecMap<K, V> {
     entries: Vec<(K, V)>,
-    /// The greatest key once more: who asks for a greater one does not wait for the list to come from memory.
+    /// A copy of the greatest key, so that looking up a greater key causes no cache miss on `entries`.
     last: Option<K>,
 }
 
@@ -18,7 +18,7 @@ impl<K: Ord + Copy, V> VecMap<K, V> {
         self.find(key).ok().map(|at| &mut self.entries[at].1)
     }
 
-    /// The value of a key, which is `new` where it had none.
+    /// Returns the value of `key`, inserting `new` if the key is absent.
     pub(crate) fn or_insert(&mut self, key: K, new: V) -> &mut V {
         let at = self.find(&key).unwrap_or_else(|at| {
             insert_tightly(&mut self.entries, at, (key, new));
@@ -32,7 +32,8 @@ impl<K: Ord + Copy, V> VecMap<K, V> {
         self.entries.iter().map(|(_, value)| value)
     }
 
-    /// Where a key is, or would be. Ids grow, so the end is looked at first.
+    /// Returns the position of `key`, or its insertion point. Ids increase over time, so the end is checked
+    /// first.
     fn find(&self, key: &K) -> Result<usize, usize> {
         match &self.last {
             Some(last) if last > key => self.entries.binary_search_by(|(other, _)| other.cmp(key)),
@@ -51,7 +52,8 @@ impl<K, V> Default for VecMap<K, V> {
     }
 }
 
-/// Inserts into a list that grows by an eighth when it is full, not to twice its size: there are many such lists.
+/// Inserts into a vector and grows a full one by an eighth instead of doubling it. This saves memory, because
+/// there are many such vectors.
 pub(crate) fn insert_tightly<T>(list: &mut Vec<T>, at: usize, value: T) {
     if list.len() == list.capacity() {
         list.reserve_exact((list.len() / 8).max(4));

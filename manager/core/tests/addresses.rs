@@ -1,5 +1,5 @@
-//! Addresses through the life of services nobody thought of: given once, rested, and all given back in the end. Every
-//! applied entry is also checked against all invariants by the world.
+//! Tests for the address lifecycle: each address is assigned once, quarantined after use and eventually
+//! released. The test cluster also checks all invariants after every applied entry.
 
 mod world;
 
@@ -80,7 +80,7 @@ fn a_slot_that_fails_over_and_over_gets_every_address_before_one_comes_again() {
     nodes(&mut world, 1);
     world.add_network("net", "10.1.0.0/26");
     let mut spec = spec("web", 1, &["net"]);
-    // Where attempts are bounded, the waits between them do not grow.
+    // Bounded restart attempts disable the growing backoff.
     spec.settings.restart.max_attempts = 100;
     let web = world.operator(|request| revise::create(request, spec, None));
     let web = web.expect("a service that is taken");
@@ -102,7 +102,7 @@ fn tasks_beyond_the_network_wait_and_say_so_and_run_when_addresses_have_rested()
     let web = service(&mut world, "web", 20, &["net"]);
     let api = service(&mut world, "api", 20, &["net"]);
     world.advance(10_000);
-    // 31 less two virtual IPs.
+    // 31 addresses, minus two virtual IPs.
     assert_eq!(world.running(web).len() + world.running(api).len(), 29);
     let waits = world
         .state

@@ -1,5 +1,5 @@
-//! Whatever operators do and whatever breaks, in any order: no invariant is ever broken, and once all is healed
-//! the cluster is what was asked for and comes to rest.
+//! Property test with random sequences of operator actions and failures. No invariant may be violated at any
+//! point, and the cluster must converge to its desired state once all failures are healed.
 
 mod world;
 
@@ -20,9 +20,9 @@ use world::World;
 use world::agent::{Habit, Rebooted};
 
 const NODES: usize = 4;
-/// What a task of `web` takes of the four cores of a node.
+/// The CPU reservation of a `web` task. Each node has four cores.
 const LIGHT: u64 = 900_000_000;
-/// The same of an update for which there may be no room.
+/// A larger CPU reservation, for updates that may not fit.
 const HEAVY: u64 = 2_500_000_000;
 
 const SERVICES: [&str; 5] = ["web", "api", "agent", "db", "batch"];
@@ -147,7 +147,7 @@ fn cluster(seed: u64) -> World {
     world
 }
 
-/// What a job runs does its work and ends.
+/// Makes all job images exit successfully after three seconds.
 fn work_ends(world: &mut World) {
     for image in 0..5 {
         world
@@ -177,7 +177,8 @@ fn happen(world: &mut World, event: &Event) {
     match event {
         Event::Scale(service, replicas) => {
             let id = world.service_named(SERVICES[*service]).id;
-            // More of `api` than nodes cannot be placed, and an update of such a service waits for ever.
+            // `api` uses a host port, so more replicas than nodes cannot be placed and an update would never
+            // finish.
             let most = if *service == 1 { NODES as u64 } else { u64::MAX };
             world.operator(|request| revise::scale(request, id, (*replicas).min(most)));
         }
@@ -265,7 +266,8 @@ fn update(world: &mut World, name: &str, image: u8, policy: &Policy) {
     if name == "web" {
         spec.template.resources.reservations.nano_cpus = if policy.heavy { HEAVY } else { LIGHT };
     }
-    // The order of one service never changes: a task let go under the one would break the rules of the other.
+    // Each service keeps one update order. A task started under one order would violate the invariants of the
+    // other.
     let order = if name == "api" {
         UpdateOrder::StartFirst
     } else {
@@ -289,7 +291,7 @@ fn update(world: &mut World, name: &str, image: u8, policy: &Policy) {
     world.operator(|request| revise::update(request, service.id, spec));
 }
 
-/// All is well again, and whatever waits for an operator is told to go on.
+/// Clears all failures and restarts paused rollouts.
 fn heal(world: &mut World) {
     world.habits.clear();
     work_ends(world);
@@ -331,7 +333,7 @@ fn heal(world: &mut World) {
     world.advance(120_000);
 }
 
-/// An update for which there is no room waits for ever: nobody asks for that any more.
+/// Reverts `web` to the light reservation, because an update that does not fit never finishes.
 fn make_light(world: &mut World) {
     let web = world.service_named("web");
     let wanted = world.state.revision(web.revision).expect("its revision");
@@ -347,7 +349,8 @@ fn make_light(world: &mut World) {
     }
 }
 
-/// What a task is made of is what the service wants, and it is where that may run: then its number is no matter.
+/// Asserts that a task has the desired container spec and meets the constraints. Its revision number may
+/// differ.
 fn check_content(world: &World, service: &Service, task: &Task) {
     let wanted = &world
         .state
@@ -397,7 +400,7 @@ fn check_healed(world: &mut World) {
     );
 }
 
-/// Found by the property below: the update steps on in the transaction that scales down.
+/// Regression test from the property below: the update advances in the same transaction as the scale-down.
 #[test]
 fn a_service_shrinks_while_its_update_steps_on() {
     let policy = Policy {

@@ -1,5 +1,5 @@
-//! Groups of a step that meet a conflict are decided anew by the same leader, without another event: it ends where it
-//! would have ended without them. Every applied entry is also checked against all invariants by the world.
+//! Tests that the leader retries groups that were rejected with a conflict, without needing another event,
+//! and reaches the same result. The test cluster also checks all invariants after every applied entry.
 
 mod world;
 
@@ -37,7 +37,7 @@ fn cluster(seed: u64) -> World {
     world
 }
 
-/// Tasks that run, all tasks that have not ended, and where the rollout is.
+/// Returns the number of running tasks, the number of non-terminal tasks, and the rollout state.
 fn outcome(world: &World) -> (usize, usize, Option<RolloutState>) {
     let service = world.service_named("web");
     let open = world
@@ -48,7 +48,7 @@ fn outcome(world: &World) -> (usize, usize, Option<RolloutState>) {
     (world.running(service.id).len(), open.count(), rollout)
 }
 
-/// A scale-down that loses every second of its groups leaves no surplus.
+/// A scale-down leaves no surplus tasks even if every second group is rejected.
 #[test]
 fn a_scale_down_that_meets_conflicts_is_carried_out_all_the_same() {
     let mut world = cluster(1);

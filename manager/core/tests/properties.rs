@@ -1,5 +1,5 @@
-//! What placement and updates promise, for clusters and services nobody thought of. Every applied entry is also
-//! checked against all invariants by the world.
+//! Property tests for placement and rolling updates on random clusters. The test cluster also checks all
+//! invariants after every applied entry.
 
 mod world;
 
@@ -142,14 +142,14 @@ fn differ_by_at_most_one(counts: &[usize]) -> bool {
     counts.iter().max().unwrap_or(&0) - counts.iter().min().unwrap_or(&0) <= 1
 }
 
-/// Whoever waits has nowhere to go, among other things.
+/// Checks the invariants of a settled cluster, including that no node fits any pending task.
 fn settled(world: &World) -> Result<(), TestCaseError> {
     let unsettled = invariants::check_settled(&world.state);
     prop_assert!(unsettled.is_empty(), "{unsettled:?}\n{}", world.story());
     Ok(())
 }
 
-/// By how many running tasks nodes differ, or zones.
+/// Returns the largest difference in running tasks between nodes, or between zones.
 fn widest_gap(world: &World, running: &[Task], over_zones: bool) -> usize {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for node in world.state.nodes() {
@@ -167,7 +167,7 @@ fn widest_gap(world: &World, running: &[Task], over_zones: bool) -> usize {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Capacity and constraints are the invariants' matter; here: whoever waits has nowhere to go.
+    /// The invariants cover capacity and constraints. This test checks that no node fits any pending task.
     #[test]
     fn a_task_waits_only_where_no_node_can_take_it(
         seed in any::<u64>(),
@@ -191,7 +191,7 @@ proptest! {
         settled(&world)?;
         let asked: u64 = wishes.iter().map(|wish| wish.replicas).sum();
         prop_assert_eq!(world.state.tasks().count() as u64, asked);
-        // What one service gives back is for the others, whether or not anything else happens to them.
+        // Capacity released by one service must go to the others without any further event.
         let first = world.service_named("s0").id;
         world.operator(|request| revise::remove(request, first));
         world.settle();
@@ -292,7 +292,7 @@ proptest! {
         prop_assert_eq!(outcome(&world), Some((RolloutState::Completed, replicas, replicas)));
     }
 
-    /// Cut at every step: the outcome of an update, also of one that fails, does not depend on who leads when.
+    /// The outcome of an update, successful or not, does not depend on when the leader changes.
     #[test]
     fn a_leader_change_at_any_step_changes_nothing(rollout in update(), fails in 0_u8..4, action in 0_u8..3) {
         let habit = match fails {
@@ -345,7 +345,7 @@ fn update() -> impl Strategy<Value = Update> {
     )
 }
 
-/// A service that runs and is known to be good, and an update of it that was just asked for.
+/// Creates a converged service and submits an update of it.
 fn began(update: &Update, habit: Option<Habit>) -> World {
     let mut world = World::new(update.seed);
     for number in 0..update.nodes {
@@ -385,7 +385,8 @@ fn began(update: &Update, habit: Option<Habit>) -> World {
     world
 }
 
-/// Plays until nothing more happens within five minutes; changes the leader before the step of that number.
+/// Runs the cluster for five simulated minutes and returns the number of steps. Changes the leader before
+/// step `cut`.
 fn steps_to_rest(world: &mut World, cut: Option<usize>) -> usize {
     let mut steps = 0;
     let end = world.now + 300_000;
@@ -403,7 +404,7 @@ fn steps_to_rest(world: &mut World, cut: Option<usize>) -> usize {
     steps
 }
 
-/// State of the rollout, tasks that run, and those of them that have the new content.
+/// Returns the rollout state, the number of running tasks, and how many of those run the new image.
 fn outcome(world: &World) -> Option<(RolloutState, usize, usize)> {
     let service = world.service_named("web");
     let running = world.running(service.id);

@@ -1,5 +1,8 @@
-//! Golden scripts: a story in users' words, and below each line what was decided. `SHOAL_BLESS=1` writes what is
-//! decided now into the scripts; read the difference before you keep it.
+//! Golden script tests. Each `tests/scripts/*.script` file is a scenario with one command per line. The
+//! indented lines below a command are the expected output.
+//!
+//! `SHOAL_SCRIPT` selects scripts by name. `SHOAL_BLESS=1` rewrites the expected output; review the diff
+//! before committing it.
 
 #[path = "scripts/language.rs"]
 mod language;
@@ -21,7 +24,7 @@ fn scripts() -> Vec<PathBuf> {
     found
 }
 
-/// The script with its output written anew.
+/// Runs a script and returns its text with regenerated output.
 fn play(text: &str) -> String {
     let mut story = Story::new();
     let mut written = String::new();
@@ -94,17 +97,18 @@ fn difference(path: &Path, text: &str, played: &str) -> String {
     )
 }
 
-/// Words of the stories in which something is replaced step by step.
+/// Commands that mark a script as replacing tasks step by step.
 const REPLACES: [&str; 6] = ["update", "deploy", "rollback", "drain", "rebalance", "image"];
 
-/// Stories of the same steps with so many tasks that to play them once for each takes minutes.
+/// Scripts that are too slow to rerun for every step. Smaller scripts cover the same steps.
 const LARGE: [&str; 2] = ["many.script", "rebalance_budget.script"];
 
 fn setting(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// Tries every `SHOAL_CUT_STRIDE`th step. `SHOAL_TEST_SAMPLE` selects which, and `deploy/test` derives it from the commit.
+/// Tests a failover at every `SHOAL_CUT_STRIDE`th step. `SHOAL_TEST_SAMPLE` sets the offset, and
+/// `deploy/test` derives it from the commit.
 #[test]
 fn at_whichever_step_a_leader_is_lost_the_next_one_brings_the_story_to_the_same_end() {
     let (mut cuts, mut wrong) = (0, Vec::new());
@@ -117,8 +121,9 @@ fn at_whichever_step_a_leader_is_lost_the_next_one_brings_the_story_to_the_same_
             continue;
         }
         let whole = play_with(&text, Story::new());
-        // A new leader waits longer for silent nodes and slow tasks, and the rest of such a story may come too early for
-        // it. All invariants hold then, too; and nothing but that wait may be the cause.
+        // A new leader restarts its timeouts for unresponsive nodes and slow tasks, so later commands of the
+        // script may come too early. A different outcome is accepted only if it disappears when the old
+        // timeouts are kept. The invariants are checked in both runs.
         let is_timed = says("lose") || text.contains(" deadline=");
         for &look in whole.steps() {
             cuts += 1;

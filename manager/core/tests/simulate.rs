@@ -1,4 +1,5 @@
-//! What is foretold is what happens: the same loss is simulated, then carried out, and the tasks are where it said.
+//! Property test for the what-if simulator. Simulates a node failure or drain, then performs it, and checks
+//! that the tasks end up where predicted.
 
 mod world;
 
@@ -70,7 +71,7 @@ fn spec(number: usize, wish: &Wish) -> ServiceSpec {
     spec
 }
 
-/// Which node each slot's task works on, where it may stay.
+/// Maps each slot to the node of its running task. Only ready, active nodes count.
 fn places(state: &State) -> BTreeMap<(ServiceId, SlotKey), NodeId> {
     let working = state
         .tasks()

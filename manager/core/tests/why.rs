@@ -1,5 +1,5 @@
-//! What `why` promises, for clusters nobody thought of: whoever applies the first fix has room for the task. The fix is
-//! carried out on a copy of the state, and the scheduler itself is asked.
+//! Property tests for `shoal why` on random clusters. Each suggested fix is applied to a copy of the state,
+//! and the real scheduler must then place the task.
 
 mod world;
 
@@ -36,10 +36,10 @@ struct Host {
     lends: &'static str,
 }
 
-/// What a host lends.
+/// Generic resources that a host may advertise.
 const LENT: [&str; 5] = ["", "", "gpu=a", "gpu=a,b,licence=2", "gpu=2"];
 
-/// What a service asks for.
+/// Generic resources that a service may request.
 const NEEDED: [&str; 8] = ["", "", "", "gpu=1", "gpu=2", "gpu=all", "gpu=b", "licence=1"];
 
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ struct Wish {
     platform: bool,
     plugin: bool,
     needs: &'static str,
-    /// Zones may differ by one task.
+    /// Whether to spread over zones with a `max_skew` of 1.
     even: bool,
 }
 
@@ -164,7 +164,7 @@ fn spec(number: usize, wish: &Wish) -> ServiceSpec {
     spec
 }
 
-/// A cluster with services on it, some of whose nodes are then lost, paused or drained.
+/// Builds a cluster with services. Partway through creating them, some nodes are lost, paused or drained.
 fn cluster(seed: u64, hosts: &[Host], wishes: &[Wish]) -> World {
     let mut world = World::new(seed);
     for (number, host) in hosts.iter().enumerate() {
@@ -218,7 +218,7 @@ fn unsettle(world: &mut World, hosts: &[Host]) {
             world.lose(&name);
         }
     }
-    // Longer than a node may be silent.
+    // Wait out the heartbeat timeout.
     world.advance(20_000);
 }
 
@@ -230,7 +230,7 @@ fn write(state: &mut State, now: shoal_proto::time::Timestamp, build: impl FnOnc
     assert!(applied.results.iter().all(Result::is_ok), "{:?}", applied.results);
 }
 
-/// Carries a fix out.
+/// Returns a copy of the state with the fix applied.
 fn apply(world: &World, task: TaskId, fix: &Fix) -> State {
     let (mut state, now) = (world.state.clone(), world.now);
     let service = |id| world.state.task(id).map(|task| task.plan.service);
@@ -261,7 +261,7 @@ fn apply(world: &World, task: TaskId, fix: &Fix) -> State {
             Remedy::Plugins { node, names } => come_back(&mut state, now, *node, |known| {
                 known.plugins.extend(names.iter().cloned());
             }),
-            // Its own service's tasks need their room.
+            // Delete only other services' tasks. The service's own tasks still need their capacity.
             Remedy::Room { node, .. } => clear(&mut state, now, *node, |id| service(id) != service(task)),
             Remedy::Ports { node, taken } => {
                 clear(&mut state, now, *node, |id| {
@@ -296,7 +296,7 @@ fn come_back(
     });
 }
 
-/// Other tasks give way.
+/// Deletes the node's tasks that match the predicate.
 fn clear(state: &mut State, now: shoal_proto::time::Timestamp, node: NodeId, goes: impl Fn(TaskId) -> bool) {
     let tasks: Vec<Arc<Task>> = state
         .tasks_on_node(node)
@@ -338,7 +338,7 @@ fn join(state: &mut State, now: shoal_proto::time::Timestamp, newcomer: &Newcome
     });
 }
 
-/// Whether the scheduler finds a place for this one task.
+/// Returns whether the scheduler assigns a node to this task.
 fn can_be_placed(state: &State, now: shoal_proto::time::Timestamp, task: TaskId) -> bool {
     let mut ids = IdSource::from_seed(1);
     let mut draft = Draft::new(state, &mut ids, now);
@@ -346,7 +346,7 @@ fn can_be_placed(state: &State, now: shoal_proto::time::Timestamp, task: TaskId)
     draft.task(task).is_some_and(|task| task.plan.node.is_some())
 }
 
-/// Whoever waits has nowhere to go, and could be placed after any of the fixes that are named.
+/// Checks that no node fits any pending task, and that each suggested fix makes the task schedulable.
 fn fixes_help(world: &World) -> Result<(), TestCaseError> {
     let look = Look::at(&world.state, world.now);
     let waiting = world.state.tasks().filter(|task| scheduler::needs_node(task));
@@ -382,7 +382,8 @@ fn fixes_help(world: &World) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Found by the property below: the zone of a node without a label has its task, and the other zone nothing to lend.
+/// Regression test from the property below. The zone of the unlabelled node already has a task, and the other
+/// zone has no GPUs.
 #[test]
 fn one_more_node_is_named_with_the_zone_in_which_it_is_of_use() {
     let host = |zone, availability, lends| Host {

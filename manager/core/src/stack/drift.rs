@@ -1,5 +1,5 @@
-//! What somebody changed in a service since its stack was deployed, and whether the next deployment takes any of
-//! that back.
+//! Drift detection. Finds the changes made to a service outside its stack since the last deployment, and
+//! reports those that the next deployment reverts.
 
 use serde_json::{Map, Value};
 use shoal_proto::id::RevisionId;
@@ -11,8 +11,10 @@ use super::answer::{SettingDrift, StackChange};
 use super::settings::overwritten;
 use crate::state::State;
 
-/// Says in a change what stays and what is set back of all that others did since the `last` deployment. `before` is the
-/// service before this deployment, `asked` what the file says, and the state is as it is afterwards.
+/// Records in `change` which drift since the `last` deployment is kept and which is reverted.
+///
+/// `before` is the service before this deployment, and `asked` holds the settings from the stack file.
+/// `state` already includes this deployment.
 pub(super) fn tell(
     change: &mut StackChange,
     state: &State,
@@ -41,7 +43,8 @@ pub(super) fn tell(
     change.drifted_by = deployed.and_then(|deployed| set_back(state, before, *deployed, after.revision));
 }
 
-/// Who made a service run another content than it was deployed with, where what it is to run next takes that back.
+/// Returns the metadata of the service's current revision, if it differs from the `deployed` one and `next`
+/// reverts part of that difference.
 fn set_back(state: &State, before: &Service, deployed: RevisionId, next: RevisionId) -> Option<Meta> {
     if before.revision == deployed || before.revision == next {
         return None;
@@ -52,6 +55,7 @@ fn set_back(state: &State, before: &Service, deployed: RevisionId, next: Revisio
     takes_back(&was, &is, &will).then(|| current.meta.clone())
 }
 
+/// Converts a template to JSON for comparison. Ignores `force_update`, so that a restart is not drift.
 fn content(template: &TaskTemplate) -> Value {
     let content = TaskTemplate {
         force_update: 0,
@@ -60,7 +64,8 @@ fn content(template: &TaskTemplate) -> Value {
     serde_json::to_value(content).expect("templates are made of plain data")
 }
 
-/// Whether any field that changed once changes again, and any entry of a list that came goes, or one that went comes.
+/// Returns whether the third value reverts any change between the first two: a changed field changes again,
+/// an added list entry is dropped, or a removed list entry returns.
 fn takes_back(was: &Value, is: &Value, will: &Value) -> bool {
     match (was, is, will) {
         (Value::Object(was), Value::Object(is), Value::Object(will)) => {

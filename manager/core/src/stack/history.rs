@@ -1,4 +1,4 @@
-//! The numbered revisions of a stack: which one is meant, how one is added, and what goes with those that are forgotten.
+//! A stack's revision history: lookup by number, choice of the rollback target, and pruning.
 
 use serde::Serialize;
 use shoal_proto::stack::{
@@ -10,10 +10,10 @@ use crate::plan::{Ground, Refused};
 use crate::state::limit::ENTRY_BYTES_MAX;
 use crate::state::{Group, State};
 
-/// The revision of this number; zero: the newest.
+/// Returns the revision with this number, or the newest one if `number` is zero.
 ///
 /// # Errors
-/// When it is not kept.
+/// Fails if the history does not contain the revision.
 pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, Refused> {
     let revisions = &stack.revisions;
     let newest = revisions
@@ -36,7 +36,8 @@ pub fn find(stack: &Stack, number: u64) -> Result<&StackRevision, Refused> {
     })
 }
 
-/// What a rollback goes to: the revision of this number; zero: the newest before the last that did not fail.
+/// Returns the revision to roll back to. If `number` is zero, this is the newest earlier revision that did
+/// not fail.
 pub(super) fn target(stack: &Stack, number: u64) -> Result<&StackRevision, Refused> {
     if number != 0 {
         return find(stack, number);
@@ -64,12 +65,11 @@ fn has_failed(revision: &StackRevision) -> bool {
     )
 }
 
-/// The number that the next revision gets.
 pub(super) fn next_number(stack: &Stack) -> u64 {
     stack.revisions.last().map_or(0, |last| last.number) + 1
 }
 
-/// The outcome of a revision that was made just now.
+/// Returns the outcome that a new revision starts with.
 pub(super) const fn begun(now: Timestamp) -> Outcome {
     Outcome {
         state: OutcomeState::Going,
@@ -78,11 +78,14 @@ pub(super) const fn begun(now: Timestamp) -> Outcome {
     }
 }
 
-/// Bytes of an entry that are neither history nor changes: its head, and what comes with a deployment.
+/// Space reserved in a log entry for its header and for the data that accompanies a deployment.
 const REST_BYTES: usize = 64 * 1024;
 
-/// Puts the stack with one more revision into a group that holds everything else, and forgets the oldest ones that are too
-/// many, too large, or have no room beside what changes. Returns how many revisions are kept.
+/// Appends `revision` to the stack's history and adds the stack to `group`. Returns the number of revisions
+/// kept.
+///
+/// The oldest revisions are pruned until the history is within its count and size limits and fits in one log
+/// entry with the rest of the group. The group must therefore already contain all other changes.
 pub(super) fn add(group: &mut Group, state: &State, mut stack: Stack, revision: StackRevision) -> usize {
     stack.revisions.push(revision);
     let surplus = stack.revisions.len().saturating_sub(STACK_REVISIONS_MAX);

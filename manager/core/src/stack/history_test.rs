@@ -1,4 +1,4 @@
-//! How long a stack remembers, and what it holds on to meanwhile.
+//! Tests for the limits of a stack's history and for the service revisions that it retains.
 
 use shoal_proto::object::Cause;
 use shoal_proto::stack::{STACK_HISTORY_BYTES_MAX, STACK_REVISIONS_MAX};

@@ -1,4 +1,4 @@
-//! A state to try orders about stacks on, and a stack to begin with. Test only.
+//! Test fixture for stack operations, with an example stack named `shop`.
 
 use shoal_proto::container::{ConfigUse, FileTarget, SecretUse};
 use shoal_proto::content::ContentForm;
@@ -25,11 +25,11 @@ use crate::service::stop::Presence;
 use crate::state::blob::{Bytes, Chunk};
 use crate::state::{Change, Group, Proposal, State};
 
-/// A state with what was deployed so far.
+/// A state to which tests apply stack operations.
 pub(super) struct House {
     pub(super) state: State,
     pub(super) ids: IdSource,
-    /// How many leaders there were: each has ids of its own.
+    /// Number of leaders so far. Gives each leader its own id seed.
     leaders: u64,
 }
 
@@ -62,7 +62,7 @@ impl House {
         digest
     }
 
-    /// Deploys for real; answers what happened to each thing.
+    /// Plans and applies a deployment. Returns one line per object.
     pub(super) fn deploy(&mut self, spec: &StackSpec, prune: Prune) -> Result<Vec<String>, Refused> {
         let planned = self.order(spec, prune, Telling::Outcome)?;
         Ok(self.carry_out(planned))
@@ -79,7 +79,7 @@ impl House {
         })
     }
 
-    /// Plans against the state as it is.
+    /// Runs `make` against the current state, without applying the resulting plan.
     pub(super) fn planned(
         &mut self,
         telling: Telling,
@@ -131,7 +131,8 @@ fn file(path: &str) -> FileTarget {
     }
 }
 
-/// Two services, both with an automatic port, on a network and with a secret and a config that are made with them.
+/// Returns a stack of two services that share a network, a secret and a config. Each service has an
+/// automatically assigned port.
 pub(super) fn shop(secret: Digest, config: Digest) -> StackSpec {
     let mut web = service("shop_web", "nginx:1");
     let content = |name: &str, digest| ContentSpec {
@@ -207,7 +208,7 @@ impl House {
         self.state.stack_named("shop").unwrap()
     }
 
-    /// Has a revision of the stack ended like this.
+    /// Sets the outcome of a stack revision.
     pub(super) fn end(&mut self, number: u64, state: OutcomeState) {
         let mut stack = self.stack().clone();
         let mut revisions = stack.revisions.iter_mut();
@@ -218,7 +219,7 @@ impl House {
         self.apply(group);
     }
 
-    /// What somebody else does to a service, beside the stack.
+    /// Updates a service outside the stack, as another operator.
     pub(super) fn edit(&mut self, name: &str, edit: impl FnOnce(&mut ServiceSpec)) {
         let service = self.state.service_named(name).unwrap();
         let (id, mut spec) = (service.id, self.state.spec_of(service).unwrap());
@@ -238,7 +239,7 @@ impl House {
         self.edit(name, |spec| spec.settings.mode = Mode::Replicated { replicas });
     }
 
-    /// Lets a leader work until it has nothing more to do.
+    /// Runs a new leader until it proposes no more changes.
     pub(super) fn settle(&mut self) {
         self.leaders += 1;
         let now = Timestamp::from_ms(1_000);
@@ -265,7 +266,7 @@ impl House {
         })
     }
 
-    /// For real; answers what happened to each thing.
+    /// Plans and applies a rollback. Returns one line per object.
     pub(super) fn rollback(&mut self, to: u64, scope: RollbackScope) -> Result<Vec<String>, Refused> {
         let planned = self.plan_rollback(to, scope)?;
         Ok(self.carry_out(planned))

@@ -1,5 +1,14 @@
-//! What follows from how a deployment goes: it is written down with its reason, and the whole stack goes back where that was
-//! asked for. All is told from the state, so a new leader goes on where the last one was.
+//! Tracks the outcome of a stack's newest deployment, and rolls the whole stack back on failure if it is
+//! configured to. Every decision derives from the state, so a new leader continues where the previous one
+//! stopped.
+//!
+//! ```text
+//! in progress ──► converged
+//!     │               ▲
+//!     ├─────────► failed
+//!     │               ▲
+//!     └─────────► rolling back ──► rolled back
+//! ```
 
 use shoal_proto::object::Cause;
 use shoal_proto::reason::Reason;
@@ -14,10 +23,10 @@ use crate::orchestrator::outcome::{Verdict, judge, stands};
 use crate::plan::Plan;
 use crate::state::{Group, State};
 
-/// How the cluster signs what it does on its own.
+/// The writer name recorded for automatic changes.
 const WRITER: &str = "the cluster";
 
-/// What is to be written about a stack now, and what that is in the words of the command line.
+/// Returns the next change that the stack needs, if any, with a description in the form of a CLI command.
 pub fn follow(state: &State, ids: &mut IdSource, now: Timestamp, stack: &Stack) -> Option<(Group, String)> {
     if stack.removed_at.is_some() {
         let group = take_down(state, stack);
@@ -40,7 +49,7 @@ pub fn follow(state: &State, ids: &mut IdSource, now: Timestamp, stack: &Stack) 
             Verdict::Going => None,
             Verdict::Converged => Some(note(OutcomeState::Converged, None)),
             Verdict::Failed(service, why) => {
-                // An operator who rolls one service back has taken over.
+                // An operator who rolls back one service has taken over, so there is no automatic rollback.
                 let is_automatic = !matches!(why, Reason::Operator(_));
                 let back =
                     is_automatic && newest.on_failure == OnFailure::Rollback && last_good(stack).is_some();
@@ -63,7 +72,7 @@ pub fn follow(state: &State, ids: &mut IdSource, now: Timestamp, stack: &Stack) 
             }))
         }
         OutcomeState::Failed => match judge(state, newest, now) {
-            // Somebody mended it.
+            // The failure was repaired.
             Verdict::Converged => Some(note(OutcomeState::Converged, None)),
             // An operator rolled it back after the failure.
             Verdict::Failed(service, why @ Reason::Operator(_))
@@ -77,7 +86,8 @@ pub fn follow(state: &State, ids: &mut IdSource, now: Timestamp, stack: &Stack) 
     }
 }
 
-/// Says of the newest revision that it was good, where it is as it was asked for at the moment at which another follows.
+/// Marks the newest revision as converged if it is still in progress but all of its services match it. Called
+/// just before another revision supersedes it.
 pub(super) fn close(stack: &mut Stack, state: &State, now: Timestamp) {
     let newest = stack.revisions.last_mut();
     let Some(newest) = newest.filter(|newest| stands(state, newest, now)) else {
@@ -92,7 +102,8 @@ pub(super) fn close(stack: &mut Stack, state: &State, now: Timestamp) {
     }
 }
 
-/// The newest revision before the last that is known to be good. Nobody looked at those of old: they count as such.
+/// Returns the number of the newest earlier revision that converged. Revisions that predate outcome tracking
+/// count as converged.
 fn last_good(stack: &Stack) -> Option<u64> {
     let good = |outcome: &Outcome| outcome.state == OutcomeState::Converged;
     let mut older = stack.revisions.iter().rev().skip(1);

@@ -1,4 +1,4 @@
-//! What becomes of a stack when its services fail or not, tried on a state.
+//! Tests for deployment outcomes and automatic stack rollback.
 
 use shoal_proto::reason::Reason;
 use shoal_proto::service::{Mode, Service, ServiceSettings};
@@ -11,7 +11,8 @@ use crate::stack::deploy::Prune;
 use crate::stack::house::{House, house_with_shop, image, service};
 use crate::state::Group;
 
-/// Does what follows until nothing more does, each time as a leader that knows nothing but the state.
+/// Applies the leader's changes to the stack until none is left, and returns their descriptions. Only the
+/// state carries over between steps.
 fn drive(house: &mut House) -> Vec<String> {
     let mut done = Vec::new();
     loop {
@@ -25,7 +26,7 @@ fn drive(house: &mut House) -> Vec<String> {
     }
 }
 
-/// A deployment that is as good as it can be without nodes.
+/// Returns a converged stack. Its services have zero replicas, because the fixture has no nodes.
 fn good_shop() -> (House, StackSpec) {
     let (mut house, mut spec) = house_with_shop();
     for service in &mut spec.services {
@@ -108,7 +109,7 @@ fn a_failed_deployment_takes_its_settings_with_it_and_leaves_what_somebody_wrote
     assert_eq!(drive(&mut house).len(), 2);
     let mode = Mode::Replicated { replicas: 4 };
     assert_eq!(settings(&house), ServiceSettings { mode, ..before });
-    // The same file again asks for the same again.
+    // Deploying the same file again reapplies its settings.
     house.deploy(&spec, Prune::Nothing).unwrap();
     let again = settings(&house);
     assert_eq!(
@@ -146,7 +147,7 @@ fn what_stood_when_the_next_deployment_came_is_good_enough_to_go_back_to() {
     let mut group = Group::new();
     group.put(service);
     house.apply(group);
-    // Nobody has looked at it since.
+    // The next deployment arrives before the leader has evaluated this one.
     next_version(&mut spec);
     spec.on_failure = Some(OnFailure::Rollback);
     house.deploy(&spec, Prune::Nothing).unwrap();

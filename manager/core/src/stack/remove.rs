@@ -1,4 +1,5 @@
-//! A stack goes: its services at once, and all else when the last task that uses it has ended.
+//! Stack removal. Services are removed immediately; the other members are deleted after the last task that
+//! uses them has ended.
 
 use shoal_proto::object::Kind;
 use shoal_proto::stack::Stack;
@@ -8,13 +9,13 @@ use crate::plan::{Plan, Refused};
 use crate::service::revise;
 use crate::state::{Group, Guard, ObjectKey, State};
 
-/// Members of a removed stack taken down in one entry.
+/// Maximum number of members, and of service revisions, deleted in one log entry.
 const MEMBERS_AT_ONCE: usize = 100;
 
-/// Removes its services, and marks it as removed.
+/// Removes the stack's services and marks the stack as removed.
 ///
 /// # Errors
-/// When one of them cannot be removed.
+/// Fails if a service cannot be removed.
 pub fn remove(plan: &mut Plan<'_>, stack: &Stack, writer: &str) -> Result<Group, Refused> {
     let mut group = Group::new();
     for service in live_services(plan.state, stack.id) {
@@ -29,8 +30,8 @@ pub fn remove(plan: &mut Plan<'_>, stack: &Stack, writer: &str) -> Result<Group,
     Ok(group)
 }
 
-/// Networks, secrets and configs of a stack that was removed go once nothing uses them, and what its history kept of
-/// services that are gone; the stack goes last.
+/// Returns the next cleanup step for a removed stack. Deletes its unreferenced networks, secrets and configs,
+/// and the service revisions that only its history retains. Deletes the stack itself last.
 pub(super) fn take_down(state: &State, stack: &Stack) -> Group {
     let members: Vec<ObjectKey> = state.stack_members(stack.id).cloned().collect();
     let left = members.iter().filter(|key| key.kind() != Kind::Service);

@@ -1,4 +1,5 @@
-//! Back to an older revision of a stack, under a new number; and new tasks of the content that is. Both one transaction.
+//! Stack rollback and restart, each as one transaction. A rollback restores an earlier revision under a new
+//! number. A restart replaces tasks without changing their spec.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,34 +20,37 @@ use crate::service::revise::{self, RollbackScope};
 use crate::service::{Effect, depends};
 use crate::state::{ObjectKey, State, fold_name};
 
-/// Why a stack goes back.
+/// The trigger of a stack rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Motive {
-    /// Somebody asked for it. Jobs run again as they were then.
+    /// An operator requested the rollback. Jobs run again with their earlier spec.
     Asked(RollbackScope),
-    /// Its newest deployment failed: what that changed is taken back, in settings, too. Jobs stay as they are: nobody
-    /// asked for their work of old, such as a migration, to be done again.
+    /// The newest deployment failed. Its changes are reverted, including settings. Jobs are left unchanged,
+    /// so that earlier work such as a migration is not repeated.
     Failure,
 }
 
-/// Where to go back to.
+/// A request to roll back a stack.
 #[derive(Debug, Clone, Copy)]
 pub struct RollbackOrder<'a> {
-    /// Which.
+    /// The stack to roll back.
     pub stack: &'a Stack,
-    /// Zero: the newest revision before the last that did not fail.
+    /// The target revision. Zero selects the newest earlier revision that did not fail.
     pub to: u64,
-    /// Why.
+    /// The trigger, which determines how settings and jobs are treated.
     pub motive: Motive,
-    /// By whom.
+    /// The caller.
     pub asker: Asker<'a>,
 }
 
-/// Each service gets the content it had then; one that is gone since is made again, one that came since is removed.
-/// Of the settings those come back that are asked for, or that a failed deployment changed.
+/// Plans a rollback. Restores each service's template from the target revision, recreates services that were
+/// removed since, and removes services that were added since.
+///
+/// Settings are restored only on request, or if a failed deployment changed them.
 ///
 /// # Errors
-/// When there is no such revision, what it was made of is gone, or the stack has that content already.
+/// Fails if the revision does not exist, an object that it needs was deleted, or the stack already matches
+/// it.
 pub fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result<StackPlan, Refused> {
     let stack = order.stack;
     let target = history::target(stack, order.to)?;
@@ -69,7 +73,7 @@ pub fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result<StackP
     let then: Vec<ServiceSpec> = then.collect();
     let in_turn = in_order(&then)?;
     wanted.sort_by_key(|(name, _)| in_turn.iter().position(|one| one.name == *name));
-    // What goes is first, so that its ports are free.
+    // Remove services first, to free their ports.
     let named: BTreeSet<String> = wanted.iter().map(|(name, _)| fold_name(name)).collect();
     draft.remove_others(plan.ids, &named)?;
     each_in_turn(&mut draft, &wanted, |draft, (name, id)| {
@@ -93,7 +97,7 @@ pub fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result<StackP
         settings: back.settings,
         names,
         restores: Some(target.number),
-        // A way back that fails leads nowhere else.
+        // A failed rollback must not trigger another rollback.
         on_failure: OnFailure::Pause,
         outcome: Some(history::begun(plan.now)),
     };
@@ -107,13 +111,14 @@ pub fn rollback(plan: &mut Plan<'_>, order: &RollbackOrder<'_>) -> Result<StackP
     Ok(draft.finish(number))
 }
 
-/// A rollback under way.
+/// The working state of a rollback that is being planned.
 struct Back<'s> {
     stack: &'s Stack,
     target: &'s StackRevision,
     motive: Motive,
-    /// What counts from now on as asked for: what the newest file asked for, unless settings are brought back, too. Else
-    /// the next deployment of that file would take its own number for an old one.
+    /// The baseline settings to record in the new revision. They remain those of the newest stack file unless
+    /// the rollback restores settings too. Otherwise, the next deployment would compare the file's replica
+    /// count with the wrong baseline.
     settings: BTreeMap<ServiceId, ServiceSettings>,
 }
 
@@ -180,13 +185,14 @@ impl Back<'_> {
     }
 }
 
-/// The first thing a template needs that is not there any more.
+/// Describes the first network, secret version or config version that the template needs and that no longer
+/// exists.
 fn missing(state: &State, template: &TaskTemplate) -> Option<String> {
     let lacks = |versions: Option<&[ContentVersion]>, id: Option<VersionId>| {
         versions.is_none_or(|versions| id.is_some_and(|id| versions.iter().all(|one| one.id != id)))
     };
     for used in &template.networks {
-        // Whether it needs the cluster's own is seen when it is made.
+        // The ingress network is checked later, when the service is created.
         if let NetworkTarget::Cluster(id) = &used.network
             && *id != ingress_network()
             && state.network(*id).is_none()
@@ -209,11 +215,11 @@ fn missing(state: &State, template: &TaskTemplate) -> Option<String> {
     None
 }
 
-/// New tasks of the same content for these services of a stack, by their full names or without the stack's; for all
-/// where none is named.
+/// Plans a restart that replaces the tasks of the named services, or of all services if `services` is empty.
+/// Names may omit the stack prefix.
 ///
 /// # Errors
-/// When the stack has no service of a name.
+/// Fails if a name matches no service of the stack.
 pub fn restart(
     plan: &mut Plan<'_>,
     (stack, services): (&Stack, &[String]),
@@ -227,7 +233,7 @@ pub fn restart(
         .map(|service| (service.name.as_str(), service.settings.depends_on.as_slice()))
         .collect();
     let order = depends::in_order(&nodes).map_err(|error| Ground::Broken.refuse(error.to_string()))?;
-    // What waits for others comes after them, and goes with them where it asks for that.
+    // Restart in dependency order. A dependent service restarts too if its `depends_on` entry requests that.
     for service in order.into_iter().map(|at| &live[at]) {
         if meant.contains(&service.id) || draft.restarts(&service.settings) {
             restart_one(&mut draft, plan.ids, (&service.name, service.id))?;
@@ -237,7 +243,7 @@ pub fn restart(
     Ok(draft.finish(newest))
 }
 
-/// The services of a stack that are named, by their full names or without the stack's; all where none is.
+/// Resolves service names, with or without the stack prefix, to ids. An empty list selects all services.
 pub(super) fn meant(
     stack: &str,
     live: &[Arc<Service>],

@@ -1,4 +1,4 @@
-//! What a rollback and a restart of a stack become, tried on a state.
+//! Tests for stack rollback and restart.
 
 use shoal_proto::service::{Mode, ServiceSpec};
 use shoal_proto::stack::{OutcomeState, StackSpec};
@@ -10,7 +10,7 @@ use crate::stack::deploy::Prune;
 use crate::stack::house::{House, house_with_shop, image, replicas, service, told};
 use crate::state::Group;
 
-/// A second deployment: another image for one service, and one service more.
+/// Deploys twice. The second deployment changes one image and adds a service.
 fn house_with_two() -> (House, StackSpec, StackSpec) {
     let (mut house, first) = house_with_shop();
     let mut second = first.clone();
@@ -43,7 +43,7 @@ fn an_older_revision_comes_back_whole_under_a_new_number() {
         (newest.number, newest.restores, newest.services.len()),
         (3, Some(1), 2)
     );
-    // And forth again.
+    // A second rollback returns to revision 2.
     house.settle();
     house.rollback(0, RollbackScope::Content).unwrap();
     assert_eq!(image(&house, "shop_web"), "nginx:2");
@@ -151,7 +151,7 @@ fn bytes_of_an_older_version_are_that_version_again() {
         secret.versions.iter().map(|version| version.number).collect()
     };
     assert_eq!(numbers(&house), [2, 1]);
-    // Who comes now gets what is asked for now.
+    // A new service gets the version that the file specifies, although a higher version number exists.
     second.secrets[0].digest = first.secrets[0].digest;
     second.services.push(ServiceSpec {
         name: "shop_more".to_owned(),
@@ -198,7 +198,7 @@ fn without_a_number_a_rollback_passes_over_what_failed() {
     house.end(3, OutcomeState::Failed);
     house.rollback(0, RollbackScope::Content).unwrap();
     assert_eq!(house.stack().revisions.last().unwrap().restores, Some(1));
-    // What was left is not gone back to, either.
+    // A revision that is being rolled back is skipped too.
     house.end(4, OutcomeState::TurnsBack);
     let (_, text) = refusal(&mut house, 0);
     assert!(

@@ -1,10 +1,11 @@
-//! Settings of a service on which two sides have a say: a file or an older revision, and whoever wrote them since.
+//! Merges the service settings from a stack file or an earlier revision with changes made outside the stack.
 
 use shoal_proto::service::{IngressPort, ServiceSettings};
 
 use crate::service::settings::differences;
 
-/// The file's settings, with the number that somebody scaled to as long as the file's own number is what it was.
+/// Returns the settings to deploy. These are the file's, except that a manually scaled replica count is kept
+/// while the count in the file is unchanged.
 pub(super) fn deployed(
     current: &ServiceSettings,
     asked: &ServiceSettings,
@@ -20,7 +21,8 @@ pub(super) fn deployed(
     }
 }
 
-/// Names of the settings that somebody changed since the last deployment, and that the next one changes again.
+/// Returns the names of the settings that were changed outside the stack since the last deployment and that
+/// `next` overwrites.
 pub(super) fn overwritten(
     current: &ServiceSettings,
     next: &ServiceSettings,
@@ -32,8 +34,8 @@ pub(super) fn overwritten(
     names
 }
 
-/// The current settings without what a deployment changed in them: what it asked for becomes what was asked for before,
-/// and what somebody else wrote since stays. And what counts as asked for then.
+/// Reverts the settings that a deployment changed from `asked_before` to `asked`, and keeps later changes by
+/// other writers. Returns the new settings and the baseline for the next deployment.
 pub(super) fn undone(
     current: &ServiceSettings,
     asked: &ServiceSettings,
@@ -46,7 +48,8 @@ pub(super) fn undone(
     )
 }
 
-/// The current settings without the numbers that the cluster gave to ports which were asked for without one.
+/// Returns `current` with automatically assigned port numbers cleared, so that it can be compared with
+/// `asked`.
 fn as_asked(current: &ServiceSettings, asked: &ServiceSettings) -> ServiceSettings {
     let mut current = current.clone();
     if is_answer(&asked.ingress_ports, &current.ingress_ports) {
@@ -55,7 +58,7 @@ fn as_asked(current: &ServiceSettings, asked: &ServiceSettings) -> ServiceSettin
     current
 }
 
-/// What `ours` says, but for what is there as in `base`: that becomes as in `theirs`.
+/// Three-way merge by field. Takes `theirs` where `ours` equals `base`, and `ours` otherwise.
 fn merged(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettings) -> ServiceSettings {
     macro_rules! each {
         ($($field:ident),+) => {
@@ -78,7 +81,7 @@ fn merged(base: &ServiceSettings, ours: &ServiceSettings, theirs: &ServiceSettin
     )
 }
 
-/// Whether ports are those that were asked for, with numbers where none was named.
+/// Returns whether `given` equals `asked`, apart from automatically assigned port numbers.
 fn is_answer(asked: &[IngressPort], given: &[IngressPort]) -> bool {
     let fits = |(asked, given): (&IngressPort, &IngressPort)| {
         let published_port = match asked.published_port {

@@ -1,5 +1,5 @@
-//! A stack that is stopped for a while, and started again: its services keep their settings but for the replicas, and
-//! remember how many there were.
+//! Stops and starts a stack. A stopped service is scaled to zero and keeps its other settings. Starting it
+//! restores its previous replica count.
 
 use shoal_proto::service::Mode;
 use shoal_proto::stack::Stack;
@@ -10,11 +10,11 @@ use super::rollback::meant;
 use crate::plan::{Done, Plan, Refused};
 use crate::service::stop::{self, Presence};
 
-/// Stops or starts these services of a stack, all where none is named. What has no number of replicas is left alone, and
-/// said.
+/// Stops or starts the named services, or all services if `services` is empty. Skips services that are not
+/// replicated, with a warning.
 ///
 /// # Errors
-/// When the stack has no service of a name.
+/// Fails if a name matches no service of the stack.
 pub fn stop(
     plan: &mut Plan<'_>,
     (stack, services): (&Stack, &[String]),

@@ -1,4 +1,4 @@
-//! What stopping and starting a stack become, tried on a state.
+//! Tests for stopping and starting a stack.
 
 use shoal_proto::service::Mode;
 

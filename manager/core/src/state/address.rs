@@ -1,4 +1,4 @@
-//! Questions about addresses: who holds one, which rest, which nodes carry a network. Answers come in order.
+//! Queries for the addresses, tasks and nodes on a network. All results are ordered.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use super::State;
 use super::object::ObjectKey;
 
 impl State {
-    /// Who holds an address: a service until it is forgotten, a task until it has ended. Never more than one.
+    /// Returns the holder of an address; there is at most one. A service holds its address until it is
+    /// deleted, and a task until it ends.
     pub fn address_holders(
         &self,
         network: NetworkId,
@@ -20,7 +21,7 @@ impl State {
         self.indexes.addresses.of(&(network, address))
     }
 
-    /// Addresses of a network that are held, lowest first.
+    /// Returns the addresses in use on a network, in ascending order.
     pub fn held_addresses(&self, network: NetworkId) -> impl Iterator<Item = Ipv4Addr> + use<'_> {
         self.indexes
             .addresses
@@ -29,7 +30,7 @@ impl State {
             .map(|(_, address)| *address)
     }
 
-    /// Nodes with a task on this network that has not ended.
+    /// Returns the nodes that have a non-terminal task on the network.
     pub fn carriers(&self, network: NetworkId) -> impl Iterator<Item = NodeId> + use<'_> {
         self.indexes
             .carriers
@@ -38,7 +39,7 @@ impl State {
             .map(|(_, node)| *node)
     }
 
-    /// Tasks on this network, ended ones among them, oldest id first.
+    /// Returns all tasks on the network, including terminal ones, oldest id first.
     pub fn tasks_on_network(
         &self,
         network: NetworkId,
@@ -49,7 +50,7 @@ impl State {
             .filter_map(|id| self.task(*id))
     }
 
-    /// Tasks on this network that ended after `since`, the last first.
+    /// Returns the tasks on the network that ended after `since`, most recent first.
     pub fn ended_on_network(
         &self,
         network: NetworkId,

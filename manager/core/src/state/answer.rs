@@ -1,4 +1,5 @@
-//! The answers to writing calls, kept with the state by request id: a repeat gets the first answer.
+//! Results of write requests, stored in the replicated state by request id. A retried request receives its
+//! original result and is not applied twice.
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -9,41 +10,43 @@ use super::conflict::Conflict;
 use super::limit::{ANSWERS_KEPT_MS, ANSWERS_MAX};
 use super::object::ObjectKey;
 
-/// What became of one group: what it wrote, or why it was not applied.
+/// The result of one group: the objects that it wrote, or the conflict that rejected it.
 pub type GroupResult = Result<Vec<Written>, Conflict>;
 
-/// One object of an applied group. Bytes have no row.
+/// The result of one change in an applied group. Blob changes produce none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
-    /// Which.
+    /// The object that the change addressed.
     pub key: ObjectKey,
-    /// The version it has now (of the half that was meant); zero once it is removed or where it is not there.
+    /// The resulting version: that of the status for a status change. Zero if the object was deleted or does
+    /// not exist.
     pub version: u64,
-    /// Whether it changed.
+    /// Whether the change took effect.
     pub effect: Effect,
 }
 
-/// Whether a change of an applied group changed anything.
+/// Whether a change in an applied group took effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
-    /// It did.
+    /// The change was stored.
     Written,
-    /// A status that is older, goes backwards, says nothing new or is about nobody: the stored one stays.
+    /// A status report was ignored because it is stale, moves backwards, changes no field or refers to a
+    /// missing object.
     Ignored,
 }
 
-/// What a writing call was answered.
+/// The stored result of a write request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// Where it was applied.
+    /// The log index at which the request was applied.
     pub index: u64,
-    /// When, in cluster time.
+    /// The cluster time of the proposal.
     pub at: Timestamp,
-    /// Per group, in the order of the proposal.
+    /// One result per group, in proposal order.
     pub results: Vec<GroupResult>,
 }
 
-/// The newest answers, at most [`ANSWERS_MAX`] and no older than [`ANSWERS_KEPT_MS`].
+/// The most recent results, bounded by [`ANSWERS_MAX`] and [`ANSWERS_KEPT_MS`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Answers {
     by_request: OrdMap<RequestId, Answer>,
@@ -62,7 +65,7 @@ impl Answers {
         }
     }
 
-    /// Forgets what is too old or too many at `now`.
+    /// Drops the oldest records until the age and count limits hold at `now`.
     pub(crate) fn expire(&mut self, now: Timestamp) {
         while let Some(&(index, request)) = self.by_index.get_min() {
             let old = self
@@ -76,7 +79,7 @@ impl Answers {
         }
     }
 
-    /// In the order they were given.
+    /// Iterates in log order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (RequestId, &Answer)> {
         self.by_index
             .values()

@@ -1,5 +1,5 @@
-//! The only writer of a state. Checks the guards of each group and writes the group whole or not at all;
-//! it decides nothing else, and gives the same answer on every manager.
+//! Applies log entries to the state. This is the only write path. Each group is applied atomically if its
+//! guards hold, and the result is the same on every manager.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -17,20 +17,21 @@ use super::conflict::Conflict;
 use super::event::Event;
 use super::object::ObjectKey;
 
-/// What became of a proposal.
+/// The result of applying a proposal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
-    /// The entry's index in the log.
+    /// The entry's log index.
     pub index: u64,
-    /// Per group, in the order of the proposal.
+    /// One result per group, in proposal order.
     pub results: Vec<GroupResult>,
-    /// What changed, in the order of the changes.
+    /// The resulting events, in the order of the changes.
     pub events: Vec<Event>,
-    /// Whether this is the first answer of an earlier call with the same request id, and nothing was done now.
+    /// Whether the request id was seen before. If so, the results are the stored ones and the state is
+    /// unchanged.
     pub repeated: bool,
 }
 
-/// Where and when and by whom: what the writes of one group share.
+/// The log index, time and cause shared by all writes of one group.
 pub(super) struct Entry {
     pub(super) index: u64,
     pub(super) now: Timestamp,
@@ -38,10 +39,10 @@ pub(super) struct Entry {
 }
 
 impl State {
-    /// Applies the entry at `index`: each group whole or not at all.
+    /// Applies the log entry at `index`. Each group succeeds or fails atomically.
     ///
     /// # Panics
-    /// When `index` was applied already: the log is given in order, once.
+    /// Panics if `index` was already applied. Entries must be applied once and in order.
     pub fn apply(&mut self, index: u64, proposal: &Proposal) -> Applied {
         self.pass(index);
         self.newest_time = self.newest_time.max(proposal.now);
@@ -56,7 +57,7 @@ impl State {
         }
         let groups = proposal.groups.len();
         let (mut events, mut results) = (Vec::with_capacity(groups), Vec::with_capacity(groups));
-        // Hardly any proposal names something twice, and only in such a one it matters which group came first.
+        // Few proposals change an object twice, so track the written objects only for those.
         let mut touched = touches_twice(proposal).then(BTreeSet::new);
         let shared = Arc::new(proposal.cause.clone());
         for group in &proposal.groups {
@@ -87,10 +88,10 @@ impl State {
         }
     }
 
-    /// Takes note of an entry that changes nothing, such as one of the consensus itself.
+    /// Advances the index past an entry that carries no proposal, such as one of Raft's own.
     ///
     /// # Panics
-    /// When `index` was applied already: the log is given in order, once.
+    /// Panics if `index` was already applied. Entries must be applied once and in order.
     pub fn pass(&mut self, index: u64) {
         assert!(
             index > self.index,
@@ -100,8 +101,8 @@ impl State {
         self.index = index;
     }
 
-    /// What a writing call was answered, while that is kept. Only calls that changed something are kept:
-    /// one that met a conflict may be tried again under its id.
+    /// Returns the stored result of a write request, until it expires. A result is stored only if at least
+    /// one group was applied, so a request that failed with a conflict can be retried under the same id.
     #[must_use]
     pub fn answer(&self, request: shoal_proto::id::RequestId) -> Option<&Answer> {
         self.answers.get(request)
@@ -134,7 +135,8 @@ impl State {
         Ok(written)
     }
 
-    /// Notes what a group changes, unless something of it cannot be.
+    /// Validates the group's changes and adds their targets to `touched`. Fails if a change is invalid or its
+    /// target is already in the set.
     fn touch(&self, group: &Group, touched: &mut BTreeSet<Touched>) -> Result<(), Conflict> {
         for (nth, change) in group.changes.iter().enumerate() {
             let is_first = touched.insert(change.touches());
@@ -143,7 +145,7 @@ impl State {
                 false => Err(Conflict::ChangedTwice(change.about())),
             };
             if possible.is_err() {
-                // Nothing of the group is written.
+                // The group is rejected, so release the targets that it added.
                 for change in &group.changes[..nth + usize::from(is_first)] {
                     touched.remove(&change.touches());
                 }
@@ -267,7 +269,8 @@ impl State {
         })
     }
 
-    /// What every placement relies on is read in its place: to share an object is a write to it.
+    /// Returns an object's version. The kinds that every placement guards are read by reference, because
+    /// cloning an `Arc` writes to its reference count.
     fn version(&self, key: &ObjectKey) -> Option<u64> {
         Some(match key {
             ObjectKey::Task(id) => self.task(*id)?.meta.version,
@@ -290,7 +293,7 @@ impl State {
         }
     }
 
-    /// What cannot be written is known before anything of the group is.
+    /// Validates a change. Runs before any write of the group, so that the group cannot fail halfway.
     fn check_possible(&self, change: &Change) -> Result<(), Conflict> {
         match change {
             Change::Delete(key) if self.object(key).is_none() => Err(Conflict::Missing(key.clone())),

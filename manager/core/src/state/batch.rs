@@ -18,16 +18,16 @@ use super::object::Object;
 #[derive(Debug)]
 pub struct Batch {
     events: Box<[Event]>,
-    /// Built at the first use, so followers never build it.
+    /// Built on first use, so followers never build it.
     index: OnceLock<Index>,
 }
 
-/// Positions in the batch.
+/// Positions of events in the batch.
 #[derive(Debug, Default)]
 struct Index {
     /// Events that may concern every node.
     general: Vec<u32>,
-    /// Events of tasks, sorted by the task's node.
+    /// Task events, sorted by the task's node.
     by_node: Vec<(NodeId, u32)>,
     /// Events of tasks that have an address. Other nodes see them if the service publishes a port.
     by_service: BTreeMap<ServiceId, Vec<u32>>,
@@ -36,12 +36,13 @@ struct Index {
 }
 
 impl Batch {
-    /// The events of the cluster, of registries, nodes, services and networks.
+    /// Returns the cluster, registry, node, service and network events.
     pub fn general(&self) -> impl Iterator<Item = &Event> {
         self.index().general.iter().map(|at| &self.events[*at as usize])
     }
 
-    /// Every event that may change the assignments or the view of the node with this view. Unordered, with repeats.
+    /// Returns every event that may change the assignments or the view of the node with this view. The result
+    /// is unordered and may contain duplicates.
     pub fn concerning<'b>(&'b self, view: &View) -> impl Iterator<Item = &'b Event> {
         let index = self.index();
         let first = index.by_node.partition_point(|(node, _)| *node < view.node);

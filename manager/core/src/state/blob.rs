@@ -1,5 +1,7 @@
-//! The bytes of secrets and configs, by their digest: uploaded in chunks before a transaction names them,
-//! forgotten when nothing has used them for an hour. They never show in a log.
+//! Content-addressed storage for the data of secrets and configs.
+//!
+//! A blob is uploaded in chunks before a transaction refers to it, and is deleted after an hour without
+//! references. Its content never appears in log output.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,48 +11,49 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use shoal_proto::digest::Digest;
 use shoal_proto::time::Timestamp;
 
-/// How long bytes that nothing uses are kept.
+/// How long an unreferenced blob is retained.
 pub const BLOB_UNUSED_MS: u64 = 3_600 * 1_000;
 
-/// Largest piece of a blob in one change, so that an entry stays below its limit.
+/// Maximum chunk size, chosen to keep a log entry below its size limit.
 pub const BLOB_CHUNK_BYTES_MAX: usize = 512 * 1024;
 
-/// Largest blob.
+/// Maximum size of one blob.
 pub const BLOB_BYTES_MAX: usize = shoal_proto::config::CONFIG_BYTES_MAX;
 
-/// Bytes of all blobs together.
+/// Maximum total size of all blobs.
 pub const BLOBS_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
-/// Bytes that are shared and not shown.
+/// Reference-counted bytes. The `Debug` output shows only the length.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Bytes(pub Arc<[u8]>);
 
-/// A piece of a blob.
+/// One part of a blob upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chunk {
-    /// Of the whole blob.
+    /// The digest of the complete blob.
     pub digest: Digest,
-    /// Bytes of the whole blob.
+    /// The size of the complete blob.
     pub total_bytes: u64,
-    /// Where this piece begins; a piece that was taken already is taken again without effect.
+    /// The chunk's byte offset in the blob. Resending a stored chunk is harmless.
     pub offset: u64,
-    /// The piece, at most [`BLOB_CHUNK_BYTES_MAX`].
+    /// The data, at most [`BLOB_CHUNK_BYTES_MAX`] bytes.
     pub bytes: Bytes,
 }
 
-/// What is here of one blob.
+/// A complete or partially uploaded blob.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
-    /// Bytes in all.
+    /// The size of the complete blob.
     pub total_bytes: u64,
-    /// What came so far, from the start.
+    /// The prefix uploaded so far.
     pub bytes: Bytes,
-    /// When a piece of it last came or a user of it last went: the hour counts from here.
+    /// The time of the last chunk, or of the last change to a secret or config that uses the blob. The
+    /// retention period starts here.
     pub touched_at: Timestamp,
 }
 
 impl Blob {
-    /// Whether all of it is here.
+    /// Returns whether the upload has finished.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.bytes.0.len() as u64 == self.total_bytes

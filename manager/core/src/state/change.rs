@@ -1,5 +1,5 @@
-//! What may be asked of a state: groups of changes with their guards, and the proposal that carries them.
-//! Values only; carrying them out is `apply`.
+//! The contents of a log entry: a proposal consists of groups, and a group consists of guards and changes.
+//! This module defines the data; `apply` executes it.
 
 use std::net::Ipv4Addr;
 
@@ -17,28 +17,29 @@ use shoal_proto::time::Timestamp;
 use super::blob::Chunk;
 use super::object::{Object, ObjectKey};
 
-/// Newest layout of proposals and snapshots that this build reads and writes.
+/// The encoding version of proposals and snapshots that this build reads and writes.
 pub const FORMAT: u16 = 1;
 
-/// One entry of the log: groups that were decided at one moment.
+/// One Raft log entry: groups of changes that were planned at the same time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Layout of this proposal; first, so that any build can read it.
+    /// The encoding version. It comes first so that any build can read it.
     pub format: u16,
-    /// The cluster's level when this was proposed.
+    /// The cluster's compatibility level at the time of the proposal.
     pub level: u32,
-    /// Names the writing call, where it came from one.
+    /// The idempotency key, if the proposal comes from a write request.
     pub request: Option<RequestId>,
-    /// Cluster time of the proposer.
+    /// The proposer's cluster time.
     pub now: Timestamp,
-    /// Who caused it; a group may name its own.
+    /// The actor and action behind the proposal. A group may override it.
     pub cause: Cause,
-    /// Independent of each other: a conflict of one does not touch the others.
+    /// Independent transactions. A conflict in one does not affect the others.
     pub groups: Vec<Group>,
 }
 
 impl Proposal {
-    /// A proposal at the lowest level. [`State::encode_entry`](super::State::encode_entry) raises it to the cluster's.
+    /// Creates a proposal at the lowest level. [`State::encode_entry`](super::State::encode_entry) raises it
+    /// to the cluster's level.
     #[must_use]
     pub fn new(now: Timestamp, cause: Cause, groups: Vec<Group>) -> Self {
         Self {
@@ -51,7 +52,7 @@ impl Proposal {
         }
     }
 
-    /// The same under a request id, so that a repeat is answered and not carried out again.
+    /// Sets the request id, so that a retry returns the stored result instead of being applied again.
     #[must_use]
     pub fn with_request(mut self, request: RequestId) -> Self {
         self.request = Some(request);
@@ -59,27 +60,29 @@ impl Proposal {
     }
 }
 
-/// Changes that are applied whole or not at all.
+/// A transaction: changes that are applied atomically if all guards hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// All must hold before anything of the group is written.
+    /// Preconditions, all checked before the first write.
     pub guards: Vec<Guard>,
-    /// At most one per object and half.
+    /// The writes: at most one per object, plus one for the status of a task or node.
     pub changes: Vec<Change>,
-    /// Who caused this group, where it differs from the proposal.
+    /// Overrides the proposal's cause for this group.
     pub cause: Option<Cause>,
 }
 
 impl Group {
-    /// An empty group.
+    /// Creates an empty group.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Writes an object, guarded by the version it was read at: version 0 means that it must not exist.
-    /// A new object with a name is also guarded by that name, a service by its published ports and its addresses, a
-    /// network by its subnet.
+    /// Writes an object, guarded by the version at which it was read. Version 0 requires that the object does
+    /// not exist.
+    ///
+    /// Also adds uniqueness guards for the name of a new object, the published ports and addresses of a
+    /// service, and the subnet of a new network.
     pub fn put(&mut self, object: impl Into<Object>) -> &mut Self {
         let object = object.into();
         let key = object.key();
@@ -114,7 +117,7 @@ impl Group {
         self
     }
 
-    /// Removes an object, guarded by the version it was read at.
+    /// Deletes an object, guarded by the version at which it was read.
     pub fn delete(&mut self, object: impl Into<Object>) -> &mut Self {
         let object = object.into();
         let (key, version) = (object.key(), object.meta().version);
@@ -126,7 +129,7 @@ impl Group {
         self
     }
 
-    /// Holds only while this object is as it was read: relied upon, not written.
+    /// Requires that the object is unchanged since it was read. Does not write it.
     pub fn rely_on(&mut self, object: impl Into<Object>) -> &mut Self {
         let object = object.into();
         self.guards.push(Guard::At {
@@ -136,7 +139,7 @@ impl Group {
         self
     }
 
-    /// Holds only while this node is in the status it was read in: its state is what the decision rests on.
+    /// Requires that the node's status is unchanged since it was read.
     pub fn rely_on_status(&mut self, node: &Node) -> &mut Self {
         let key = ObjectKey::Node(node.id);
         self.guards.push(Guard::StatusAt {
@@ -146,32 +149,32 @@ impl Group {
         self
     }
 
-    /// Holds only while nobody else has the addresses that a task is given.
+    /// Requires that no other object holds any of the task's addresses.
     pub fn addresses_free(&mut self, task: &Task) -> &mut Self {
         let key = ObjectKey::Task(task.id);
         self.guards.extend(addresses_free(&key, &task.plan.addresses));
         self
     }
 
-    /// Adds any guard.
+    /// Adds a guard.
     pub fn guard(&mut self, guard: Guard) -> &mut Self {
         self.guards.push(guard);
         self
     }
 
-    /// Adds any change, without a guard.
+    /// Adds a change without a guard.
     pub fn change(&mut self, change: Change) -> &mut Self {
         self.changes.push(change);
         self
     }
 
-    /// Says who caused this group.
+    /// Sets the cause of this group.
     pub fn caused_by(&mut self, cause: Cause) -> &mut Self {
         self.cause = Some(cause);
         self
     }
 
-    /// Whether nothing would change.
+    /// Returns whether the group has no changes. Guards do not count.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
@@ -197,100 +200,103 @@ fn addresses_free(holder: &ObjectKey, addresses: &[(NetworkId, Ipv4Addr)]) -> im
     })
 }
 
-/// What must hold for a group to be applied.
+/// A precondition of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Guard {
-    /// The object exists at exactly this version; of a task or node, the plan half counts.
+    /// The object exists at exactly this version. For a task or node, this is the version of its plan.
     At {
-        /// Which.
+        /// The guarded object.
         key: ObjectKey,
-        /// Its version.
+        /// The expected version.
         version: u64,
     },
-    /// The status half of a task or node is at exactly this version: what was decided because of a status that
-    /// changed meanwhile is decided anew.
+    /// The status of a task or node is at exactly this version. Rejects decisions that were based on a stale
+    /// status.
     StatusAt {
-        /// Which.
+        /// The guarded task or node.
         key: ObjectKey,
-        /// Version of its status.
+        /// The expected status version.
         version: u64,
     },
     /// The object does not exist.
     Absent(ObjectKey),
-    /// The object exists, at whatever version.
+    /// The object exists at any version.
     Exists(ObjectKey),
-    /// Nobody of this kind holds this name, ignoring case.
+    /// No object of this kind has this name, ignoring case.
     NameFree {
-        /// Of services, networks, secrets, configs or stacks.
+        /// A kind with unique names: service, network, secret, config or stack.
         kind: Kind,
-        /// As written.
+        /// The name in its original case.
         name: String,
     },
     /// No other service publishes this port.
     PortFree {
-        /// The service that may hold it.
+        /// The service that is allowed to hold the port.
         service: ServiceId,
-        /// Protocol.
+        /// The port's protocol.
         protocol: Protocol,
         /// The published port.
         port: u16,
     },
-    /// Nothing refers to this object.
+    /// No other object refers to this one.
     Unreferenced(ObjectKey),
-    /// The bytes with this digest are here, whole.
+    /// The blob with this digest is completely uploaded.
     HasBlob(Digest),
-    /// No secret and no config has these bytes as a version.
+    /// No version of a secret or config refers to this blob.
     BlobUnused(Digest),
-    /// Nobody else has this address.
+    /// No other object holds this address.
     AddressFree {
-        /// On which network.
+        /// The network of the address.
         network: NetworkId,
-        /// Which.
+        /// The guarded address.
         address: Ipv4Addr,
-        /// Who may hold it.
+        /// The object that is allowed to hold the address.
         holder: ObjectKey,
     },
-    /// No other network has any address of this subnet.
+    /// No other network's subnet overlaps this one.
     SubnetFree {
-        /// The network that may.
+        /// The network that is allowed to use the subnet.
         network: NetworkId,
-        /// Which.
+        /// The guarded subnet.
         subnet: Subnet,
     },
 }
 
-/// One write.
+/// One write to the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Makes the object, or replaces it. Of a task, the plan half; its status is taken only where it is
-    /// further than the stored one (managers own the states up to `assigned`, and the end of a task that has
-    /// no agent any more). Of a node that exists, the plan half alone.
+    /// Creates or replaces an object.
+    ///
+    /// For an existing node, only the plan is written. For an existing task, the plan is written, and the
+    /// status only if it is ahead of the stored one: managers set the states up to `assigned`, and the
+    /// terminal state of a task that has lost its agent.
     Put(Object),
-    /// Removes the object.
+    /// Deletes an object.
     Delete(ObjectKey),
-    /// What an agent says of one of its tasks: merged by rule, never backwards, never from an older epoch.
+    /// An agent's status report for one of its tasks. It is ignored if it moves the task backwards or has an
+    /// older epoch.
     TaskStatus {
-        /// Which.
+        /// The reported task.
         task: TaskId,
-        /// Who says so; a report of a task of another node is ignored.
+        /// The reporting node. The report is ignored if the task is assigned to another node.
         node: NodeId,
-        /// What it says; `version` and an unchanged `since` are kept by the state.
+        /// The reported status. The state sets `version`, and keeps `since` if the task state is unchanged.
         status: Box<TaskStatus>,
     },
-    /// What is known of a node: merged by rule, never from an older epoch.
+    /// A status update for a node. It is ignored if it has an older epoch.
     NodeStatus {
-        /// Which.
+        /// The updated node.
         node: NodeId,
-        /// What is known; parts left empty keep what is stored.
+        /// The new status. An empty boot id, address or description keeps its stored value.
         status: Box<NodeStatus>,
     },
-    /// A piece of a secret's or config's content.
+    /// Appends a chunk to the content of a secret or config.
     BlobChunk(Chunk),
-    /// Forgets bytes that nothing uses.
+    /// Deletes an unreferenced blob.
     BlobDelete(Digest),
 }
 
-/// Which part of an object a change writes: a proposal touches each at most once.
+/// The target of a change. A proposal may write each target at most once.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Touched {
     Object(ObjectKey),
@@ -309,7 +315,7 @@ impl Change {
             Self::BlobDelete(digest) => Touched::Blob(*digest),
         }
     }
-    /// What the change is about, for people.
+    /// Describes the target of the change, for error messages.
     pub(crate) fn about(&self) -> String {
         match self.touches() {
             Touched::Object(key) => key.to_string(),

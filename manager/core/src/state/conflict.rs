@@ -1,4 +1,4 @@
-//! Why a group was not applied: which guard did not hold, or what of it cannot be. Data for the proposer.
+//! The errors returned to the proposer when a group is rejected.
 
 use std::net::Ipv4Addr;
 
@@ -11,116 +11,116 @@ use shoal_proto::subnet::Subnet;
 
 use super::object::ObjectKey;
 
-/// Why a group was not applied.
+/// The reason why a group was rejected: a guard failed or a change is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Conflict {
     /// The object changed since it was read.
     #[error("{key} is at version {found}, not {expected}: read it again")]
     Version {
-        /// Which.
+        /// The guarded object.
         key: ObjectKey,
-        /// The version it was read at.
+        /// The version that the proposer read.
         expected: u64,
-        /// The version it has.
+        /// The stored version.
         found: u64,
     },
-    /// The status of the object changed since it was read.
+    /// The object's status changed since it was read.
     #[error("the status of {key} is at version {found}, not {expected}: read it again")]
     Status {
-        /// Which.
+        /// The guarded object.
         key: ObjectKey,
-        /// The version it was read at.
+        /// The status version that the proposer read.
         expected: u64,
-        /// The version it has.
+        /// The stored status version.
         found: u64,
     },
-    /// The object is not there.
+    /// The object does not exist.
     #[error("{0} does not exist")]
     Missing(ObjectKey),
-    /// The object is there already.
+    /// The object already exists.
     #[error("{0} exists already")]
     Exists(ObjectKey),
-    /// The name is held.
+    /// The name is in use.
     #[error("name {name:?} is used already by {holder}")]
     NameTaken {
-        /// Of which kind.
+        /// The object kind within which the name must be unique.
         kind: Kind,
-        /// As asked for.
+        /// The requested name.
         name: String,
-        /// By whom.
+        /// The object that has the name.
         holder: ObjectKey,
     },
-    /// The port is published by another service.
+    /// Another service publishes the port.
     #[error("port {port}/{protocol} is published already by service {holder}")]
     PortTaken {
-        /// Its protocol.
+        /// The port's protocol.
         protocol: Protocol,
-        /// Which.
+        /// The published port.
         port: u16,
-        /// By whom.
+        /// The service that publishes the port.
         holder: ServiceId,
     },
-    /// Something refers to the object.
+    /// The object is still referenced.
     #[error("{key} is in use by {by}")]
     Referenced {
-        /// Which.
+        /// The referenced object.
         key: ObjectKey,
-        /// The first that refers to it.
+        /// The first referrer.
         by: Box<ObjectKey>,
     },
-    /// The bytes are not here, or not all of them.
+    /// The blob is missing or incomplete.
     #[error("content {0} is not uploaded: upload it first")]
     BlobMissing(Digest),
-    /// A secret or config has these bytes.
+    /// A secret or config still refers to the blob.
     #[error("content {digest} is in use by {by}")]
     BlobUsed {
-        /// Which.
+        /// The blob's digest.
         digest: Digest,
-        /// By whom.
+        /// The first secret or config that refers to the blob.
         by: ObjectKey,
     },
-    /// A chunk does not continue what is here.
+    /// A chunk does not start at the end of the uploaded data.
     #[error("content {digest} has {have} bytes here: the next piece begins there, not at {offset}")]
     BlobGap {
-        /// Which.
+        /// The blob's digest.
         digest: Digest,
-        /// Bytes that are here.
+        /// The number of bytes uploaded so far.
         have: u64,
-        /// Where the piece begins.
+        /// The offset of the rejected chunk.
         offset: u64,
     },
-    /// The bytes are not those that the digest names.
+    /// The uploaded data does not match the declared digest or size.
     #[error("content does not have the digest {0} that it was announced with")]
     BlobDigest(Digest),
-    /// More than a limit allows.
+    /// A limit is exceeded.
     #[error("{what} of {found} is over the limit of {limit}")]
     Limit {
-        /// Which limit.
+        /// A description of the limited quantity.
         what: String,
-        /// What was asked for.
+        /// The requested amount.
         found: u64,
-        /// What is allowed.
+        /// The maximum amount.
         limit: u64,
     },
-    /// The proposal has changed the object already.
+    /// The proposal already changed this object.
     #[error("{0} is changed twice in one proposal")]
     ChangedTwice(String),
-    /// Somebody else has the address.
+    /// Another object holds the address.
     #[error("address {address} on network {network} is held already by {holder}")]
     AddressTaken {
-        /// On which network.
+        /// The network of the address.
         network: NetworkId,
-        /// Which.
+        /// The requested address.
         address: Ipv4Addr,
-        /// By whom.
+        /// The service or task that holds the address.
         holder: ObjectKey,
     },
-    /// Another network has addresses of the subnet.
+    /// The subnet overlaps that of another network.
     #[error("subnet {subnet} overlaps {theirs} of network {holder}")]
     SubnetTaken {
-        /// Which.
+        /// The requested subnet.
         subnet: Subnet,
-        /// The other network's.
+        /// The other network's subnet.
         theirs: Subnet,
         /// The other network.
         holder: NetworkId,

@@ -1,5 +1,5 @@
-//! What differs between two moments: found by skipping what they share, so it costs as much as changed.
-//! Reads only.
+//! Differences between two versions of the state. Shared subtrees are skipped, so the cost is proportional to
+//! the number of changes.
 
 use std::sync::Arc;
 
@@ -11,41 +11,41 @@ use shoal_proto::volume::Volume;
 
 use super::State;
 
-/// An object as it was and as it is; none where it was not there.
+/// An object before and after a change. `None` means that it did not exist on that side.
 pub type Difference<'a, T> = (Option<&'a Arc<T>>, Option<&'a Arc<T>>);
 
 impl State {
-    /// Nodes that differ.
+    /// Returns the nodes that differ from `older`.
     pub fn nodes_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Node>> {
         self.nodes.differences(&older.nodes)
     }
 
-    /// Services that differ.
+    /// Returns the services that differ from `older`.
     pub fn services_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Service>> {
         self.services.differences(&older.services)
     }
 
-    /// Revisions that differ.
+    /// Returns the revisions that differ from `older`.
     pub fn revisions_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Revision>> {
         self.revisions.differences(&older.revisions)
     }
 
-    /// Slots that differ.
+    /// Returns the slots that differ from `older`.
     pub fn slots_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Slot>> {
         self.slots.differences(&older.slots)
     }
 
-    /// Tasks that differ.
+    /// Returns the tasks that differ from `older`.
     pub fn tasks_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Task>> {
         self.tasks.differences(&older.tasks)
     }
 
-    /// Networks that differ.
+    /// Returns the networks that differ from `older`.
     pub fn networks_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Network>> {
         self.networks.differences(&older.networks)
     }
 
-    /// Volumes that differ.
+    /// Returns the volumes that differ from `older`.
     pub fn volumes_since<'a>(&'a self, older: &'a Self) -> impl Iterator<Item = Difference<'a, Volume>> {
         self.volumes.differences(&older.volumes)
     }

@@ -15,10 +15,10 @@ use super::{LEVEL, Object, State};
 
 const HEADER_BYTES: usize = 6;
 
-/// Why something could not be written as bytes.
+/// An error from encoding a proposal or snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum EncodeError {
-    /// More than may be written at once.
+    /// A size or count limit is exceeded.
     #[error(transparent)]
     Limit(#[from] LimitError),
     /// The content needs a higher level, or the encoder failed.
@@ -29,7 +29,7 @@ pub enum EncodeError {
     Io(#[from] io::Error),
 }
 
-/// Why bytes could not be read. A manager that meets one stops rather than go on with half of it.
+/// An error from decoding a proposal or snapshot. The manager stops rather than continue with partial data.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The reader failed.
@@ -40,50 +40,50 @@ pub enum DecodeError {
         /// The reader's error.
         source: io::Error,
     },
-    /// Not even a header.
+    /// The input is shorter than the header.
     #[error("{what} has {found} bytes: a header of {HEADER_BYTES} is missing")]
     Short {
-        /// What.
+        /// `snapshot` or `proposal`.
         what: &'static str,
-        /// Bytes that are there.
+        /// The input's length in bytes.
         found: usize,
     },
-    /// Written by a newer build.
+    /// The input has an unsupported format, such as that of a newer build.
     #[error("{what} has format {found}, this build reads up to {known}: install a newer one")]
     Format {
-        /// What.
+        /// `snapshot` or `proposal`.
         what: &'static str,
-        /// The format it has.
+        /// The format in the header.
         found: u16,
-        /// The newest this build reads.
+        /// The format that this build supports.
         known: u16,
     },
-    /// Written at a newer level.
+    /// The input was written at a newer level.
     #[error("{what} has level {found}, this build understands up to {known}: install a newer one")]
     Level {
-        /// What.
+        /// `snapshot` or `proposal`.
         what: &'static str,
-        /// The level it has.
+        /// The level in the header.
         found: u32,
-        /// The newest this build understands.
+        /// The newest level that this build supports.
         known: u32,
     },
-    /// A field, a change or a kind that this build does not know, or damage.
+    /// The input is corrupt, or contains a field or variant that this build does not know.
     #[error("{what} of format {format} and level {level} holds what this build does not know")]
     Unknown {
-        /// What.
+        /// `snapshot` or `proposal`.
         what: &'static str,
-        /// The format it has.
+        /// The format in the header.
         format: u16,
-        /// The level it has.
+        /// The level in the header.
         level: u32,
-        /// What was met.
+        /// The decoder's error.
         source: rmp_serde::decode::Error,
     },
-    /// The header and the content disagree.
+    /// The format or level in the body differs from the header.
     #[error("{what} has format {format} and level {level} in its header and others inside")]
     Header {
-        /// What.
+        /// `snapshot` or `proposal`.
         what: &'static str,
         /// The format in the header.
         format: u16,
@@ -93,11 +93,11 @@ pub enum DecodeError {
 }
 
 impl State {
-    /// Sets the proposal's level to the cluster's, and encodes it. An entry that raises the level has the new one, so that
-    /// older managers refuse the log from that entry on.
+    /// Sets the proposal's level to the cluster's and encodes it. An entry that raises the level carries the
+    /// new level, so that older managers reject the log from that entry on.
     ///
     /// # Errors
-    /// When the proposal exceeds a limit, or uses something that the cluster's level lacks.
+    /// Fails if the proposal exceeds a limit or uses a field or variant above the cluster's level.
     pub fn encode_entry(&self, proposal: &mut Proposal) -> Result<Vec<u8>, EncodeError> {
         let changes = proposal.groups.iter().flat_map(|group| &group.changes);
         let written = changes.filter_map(|change| match change {
@@ -110,10 +110,10 @@ impl State {
 }
 
 impl Proposal {
-    /// The bytes of one entry.
+    /// Encodes the proposal as a log entry.
     ///
     /// # Errors
-    /// When a limit is exceeded, [`ENTRY_BYTES_MAX`] among them.
+    /// Fails if a limit is exceeded, including [`ENTRY_BYTES_MAX`].
     pub fn to_bytes(&self) -> Result<Vec<u8>, EncodeError> {
         self.check_limits()?;
         let bytes = encode(self.level, self)?;
@@ -121,10 +121,10 @@ impl Proposal {
         Ok(bytes)
     }
 
-    /// Reads an entry.
+    /// Decodes a log entry.
     ///
     /// # Errors
-    /// When it was written by a newer build, or holds anything this one does not know.
+    /// Fails if the entry is corrupt, was written by a newer build, or contains an unknown field or variant.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (level, proposal): (u32, Self) = decode("proposal", bytes)?;
         if proposal.format != FORMAT || proposal.level != level {
@@ -138,7 +138,7 @@ impl Proposal {
     }
 }
 
-/// A header and the content.
+/// Encodes a header followed by `content`.
 pub(super) fn encode(level: u32, content: &impl Serialize) -> Result<Vec<u8>, EncodeError> {
     let mut bytes = Vec::with_capacity(256);
     encode_to(&mut bytes, level, content)?;
@@ -155,7 +155,7 @@ pub(super) fn encode_to(
     Ok(level::encode(out, level, Layout::Positional, content)?)
 }
 
-/// The level in the header, and the content.
+/// Returns the level from the header and the decoded content. Trailing bytes are an error.
 pub(super) fn decode<T: DeserializeOwned>(
     what: &'static str,
     mut input: impl Read,

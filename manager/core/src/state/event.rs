@@ -1,32 +1,33 @@
-//! What an applied entry changed, for those who watch and for those who look for what became dirty.
+//! Change events produced by applying a log entry. They feed watchers and dirty tracking.
 
 use super::object::{Object, ObjectKey};
 
-/// One object was written or removed. Before and after are both whole, so that nobody needs to ask back.
+/// A write or deletion of one object. It carries the complete object before and after, so consumers need no
+/// further lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Made or changed.
+    /// The object was created or updated.
     Put {
-        /// As it was; none when it was made.
+        /// The previous value. `None` if the object was created.
         before: Option<Object>,
-        /// As it is.
+        /// The new value.
         after: Object,
     },
-    /// Removed.
+    /// The object was deleted.
     Delete {
-        /// As it was.
+        /// The last value.
         before: Object,
     },
 }
 
 impl Event {
-    /// Which object.
+    /// Returns the key of the affected object.
     #[must_use]
     pub fn key(&self) -> ObjectKey {
         self.object().key()
     }
 
-    /// The newest the event knows: after a write, or before a removal.
+    /// Returns the object's most recent value: after a write, or before a deletion.
     #[must_use]
     pub fn object(&self) -> &Object {
         match self {
@@ -35,7 +36,7 @@ impl Event {
         }
     }
 
-    /// As it was; none when the event made it.
+    /// Returns the previous value, or `None` if the object was created.
     #[must_use]
     pub fn before(&self) -> Option<&Object> {
         match self {
@@ -44,7 +45,7 @@ impl Event {
         }
     }
 
-    /// As it is; none when the event removed it.
+    /// Returns the new value, or `None` if the object was deleted.
     #[must_use]
     pub fn after(&self) -> Option<&Object> {
         match self {

@@ -1,5 +1,5 @@
-//! The indexes over the tables: who belongs to whom, who holds which name, who refers to what.
-//! They follow every write and hold nothing that the tables do not say.
+//! Secondary indexes for ownership, names and references. They are updated on every write and can be rebuilt
+//! entirely from the tables.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,16 +17,16 @@ use shoal_proto::view::Peer;
 use super::object::{Object, ObjectKey};
 use super::table::{Lists, Multi};
 
-/// Numbered slots whose tasks are in one list.
+/// The number of consecutive slots that share one task list.
 const PAGE_SLOTS: u64 = 64;
 
-/// A name as it is compared: case does not count.
+/// Normalizes a name for case-insensitive comparison.
 #[must_use]
 pub fn fold_name(name: &str) -> String {
     name.to_lowercase()
 }
 
-/// In which of its service's lists the tasks of a slot are. Pages are in the order of their slots.
+/// Returns the page of the service's task index that holds a slot's tasks. Pages sort in slot order.
 pub(crate) const fn page_of(slot: SlotKey) -> u64 {
     match slot {
         SlotKey::Number(number) => number / PAGE_SLOTS,
@@ -34,39 +34,39 @@ pub(crate) const fn page_of(slot: SlotKey) -> u64 {
     }
 }
 
-/// All indexes of a state.
+/// All secondary indexes of a state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Indexes {
     pub(crate) names: OrdMap<(Kind, String), ObjectKey>,
-    /// By service and [`page_of`] their slot.
+    /// Keyed by service and by the [`page_of`] the slot.
     pub(crate) tasks_by_slot: Lists<(ServiceId, u64), (SlotKey, TaskId)>,
     pub(crate) tasks_by_node: Lists<NodeId, TaskId>,
-    /// How many tasks are made of a revision.
+    /// The number of tasks per revision.
     pub(crate) made_of: OrdMap<RevisionId, u64>,
-    /// How many tasks of a service were made to replace another.
+    /// The number of replacement tasks per service.
     pub(crate) successors: OrdMap<ServiceId, u64>,
     pub(crate) revisions_by_service: Multi<ServiceId, (u64, RevisionId)>,
     pub(crate) volumes_by_name: Multi<String, (NodeId, VolumeId)>,
     pub(crate) volumes_by_node: Multi<NodeId, VolumeId>,
     pub(crate) volumes_by_service: Multi<ServiceId, VolumeId>,
-    /// Published ports of services that were not removed.
+    /// Published ports of services that are not removed.
     pub(crate) ports: Multi<(Protocol, u16), ServiceId>,
     pub(crate) stack_members: Multi<StackId, ObjectKey>,
-    /// Revisions that the history of a stack that was not removed names.
+    /// Service revisions retained by the history of a stack that is not removed.
     pub(crate) stack_history: Multi<RevisionId, StackId>,
-    /// Secrets, configs and networks, and the revisions that name them.
+    /// The revisions that refer to each secret, config and network.
     pub(crate) uses: Multi<ObjectKey, RevisionId>,
-    /// Addresses on networks, and who holds them: services, and tasks that have not ended.
+    /// The holder of each address: a service or a non-terminal task.
     pub(crate) addresses: Multi<(NetworkId, Ipv4Addr), ObjectKey>,
-    /// Networks and the nodes that carry them: by tasks that have not ended.
+    /// Non-terminal tasks by network and node.
     pub(crate) carriers: Multi<(NetworkId, NodeId), TaskId>,
-    /// All tasks with an address on a network, ended ones among them.
+    /// All tasks with an address on a network, including terminal ones.
     pub(crate) tasks_by_network: Multi<NetworkId, TaskId>,
-    /// Tasks with an address on a network that have ended, by when.
+    /// Terminal tasks with an address on a network, ordered by end time.
     pub(crate) ended_by_network: Multi<NetworkId, (Timestamp, TaskId)>,
-    /// Blobs, and the secrets and configs that have a version of that content.
+    /// The secrets and configs that refer to each blob.
     pub(crate) blob_holders: Multi<Digest, ObjectKey>,
-    /// The nodes that are in the overlay.
+    /// The nodes in the overlay.
     pub(crate) peers: OrdMap<NodeId, Peer>,
 }
 
@@ -95,8 +95,8 @@ impl Indexes {
         self.each_entry(object, Edit::Remove);
     }
 
-    /// Follows a write. Of a task only what changed is touched: most writes are an agent's report, which changes nothing
-    /// here, or give a task its node.
+    /// Updates the indexes after a write. Tasks have a fast path, because most writes are either status
+    /// reports, which affect no index, or node assignments.
     pub(crate) fn replace(&mut self, before: &Object, after: &Object) {
         let made_of = |Task { id, plan, .. }: &Task| {
             (
@@ -180,7 +180,7 @@ impl Indexes {
             }
             Object::Stack(stack) if stack.removed_at.is_none() => {
                 let named = stack.revisions.iter().flat_map(|one| one.services.values());
-                // Deployments share what they did not change: once is enough, and once is taken away.
+                // Stack revisions share unchanged service revisions, so insert or remove each id only once.
                 for revision in named.collect::<BTreeSet<_>>() {
                     edit.on(&mut self.stack_history, *revision, stack.id);
                 }
@@ -189,7 +189,8 @@ impl Indexes {
         }
     }
 
-    /// The node of a task and its addresses: what `is_placed_alike` compares.
+    /// Updates the indexes that depend on a task's node, addresses and end time. `is_placed_alike` must
+    /// compare the same fields.
     fn each_place(&mut self, task: &Task, edit: Edit) {
         if let Some(node) = task.plan.node {
             edit.on_list(&mut self.tasks_by_node, node, task.id);
@@ -210,7 +211,7 @@ impl Indexes {
     }
 }
 
-/// A node's overlay peer entry. `None` until the node has an IPv4 address and an overlay number.
+/// Returns a node's overlay peer entry, or `None` until the node has an IPv4 address and an overlay number.
 fn peer_of(node: &Node) -> Option<Peer> {
     let Some(IpAddr::V4(host)) = node.status.addr else {
         return None;
@@ -269,7 +270,7 @@ impl Edit {
     }
 }
 
-/// The secrets, configs and networks a revision names.
+/// Returns the secrets, configs and networks that a revision refers to.
 pub(crate) fn used_by(revision: &Revision) -> impl Iterator<Item = ObjectKey> {
     let template = &revision.template;
     let secrets = template

@@ -1,48 +1,48 @@
-//! Limits of what may be written at once, each with a name. Above them: an error that names the limit.
+//! Size and count limits of the state. Exceeding a limit on a write returns an error that names it.
 
 use super::blob::BLOB_CHUNK_BYTES_MAX;
 use super::change::{Change, Proposal};
 
-/// Largest entry of the log, encoded.
+/// Maximum encoded size of a log entry.
 pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 
-/// Largest call.
+/// Maximum size of an RPC request.
 pub const CALL_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Objects one transaction may change.
+/// Maximum number of changes in one proposal.
 pub const TRANSACTION_OBJECTS_MAX: usize = 1_000;
 
-/// Groups in one proposal.
+/// Maximum number of groups in one proposal.
 pub const PROPOSAL_GROUPS_MAX: usize = 1_000;
 
-/// Guards in one group.
+/// Maximum number of guards in one group.
 pub const GROUP_GUARDS_MAX: usize = 4_000;
 
-/// Writing calls whose answers are kept.
+/// Maximum number of stored request results.
 pub const ANSWERS_MAX: usize = 10_000;
 
-/// How long the answer to a writing call is kept.
+/// How long the result of a write request is stored for retries.
 pub const ANSWERS_KEPT_MS: u64 = 15 * 60 * 1_000;
 
-/// Events a manager keeps for those who watch.
+/// Maximum number of events that a manager buffers for watchers.
 pub const WATCH_EVENTS_MAX: usize = 20_000;
 
-/// What is over a limit.
+/// A value exceeds its limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} of {found} is over the limit of {limit}")]
 pub struct LimitError {
-    /// Which limit.
+    /// A description of the limited quantity.
     pub what: &'static str,
-    /// What was asked for.
+    /// The requested amount.
     pub found: usize,
-    /// What is allowed.
+    /// The maximum amount.
     pub limit: usize,
 }
 
-/// Says which limit is exceeded.
+/// Checks a value against a limit.
 ///
 /// # Errors
-/// When `found` is more than `limit`.
+/// Fails if `found` exceeds `limit`.
 pub fn within(what: &'static str, found: usize, limit: usize) -> Result<(), LimitError> {
     if found > limit {
         return Err(LimitError { what, found, limit });
@@ -51,11 +51,11 @@ pub fn within(what: &'static str, found: usize, limit: usize) -> Result<(), Limi
 }
 
 impl Proposal {
-    /// Whether this proposal may be written: to be asked before it is proposed, so that no manager ever meets
-    /// one that is too large.
+    /// Checks the proposal against the limits. Must be called before proposing, so that no manager receives
+    /// an oversized entry.
     ///
     /// # Errors
-    /// The first limit that is exceeded.
+    /// Returns the first limit that is exceeded.
     pub fn check_limits(&self) -> Result<(), LimitError> {
         within(
             "number of groups in a proposal",

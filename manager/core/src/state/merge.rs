@@ -1,12 +1,14 @@
-//! How a status is merged: never backwards, never from an older epoch, never out of a terminal state.
-//! Statuses need no guard because of this; whatever is not taken leaves the stored one as it is.
+//! Merge rules for task and node statuses.
+//!
+//! A report from an older epoch is ignored, and a task never moves backwards or leaves a terminal state.
+//! These rules make guards on status writes unnecessary.
 
 use shoal_proto::id::NodeId;
 use shoal_proto::node::{Node, NodeStatus};
 use shoal_proto::task::{Task, TaskState, TaskStatus};
 
-/// The status of a task after its agent's report; none when the report changes nothing.
-/// `node_epoch` is the newest epoch known of the reporting node.
+/// Merges an agent's report into a task's status. Returns `None` if the report is ignored or changes no
+/// field. `node_epoch` is the newest known epoch of the reporting node.
 pub(crate) fn task_report(
     task: &Task,
     node: NodeId,
@@ -31,7 +33,8 @@ pub(crate) fn task_report(
     Some(merged)
 }
 
-/// The status of a task that is planned anew: the managers' word counts only where it is further.
+/// Merges the status that a manager wrote with a task's plan. It takes effect only if it is ahead of the
+/// stored status.
 pub(crate) fn task_plan(stored: &TaskStatus, planned: &TaskStatus) -> TaskStatus {
     if stored.state.is_terminal() || planned.state <= stored.state {
         return stored.clone();
@@ -43,7 +46,7 @@ pub(crate) fn task_plan(stored: &TaskStatus, planned: &TaskStatus) -> TaskStatus
     merged
 }
 
-/// Facts that outlive the state they were told in.
+/// Carries the container id and the start time over to later states.
 fn keep_facts(merged: &mut TaskStatus, stored: &TaskStatus) {
     if merged.container.is_none() {
         merged.container.clone_from(&stored.container);
@@ -54,7 +57,8 @@ fn keep_facts(merged: &mut TaskStatus, stored: &TaskStatus) {
     });
 }
 
-/// The status of a node after a report; none when it changes nothing. What a report leaves empty is kept.
+/// Merges a report into a node's status. Returns `None` if the report is stale or changes no field. An empty
+/// boot id, address or description keeps its stored value.
 pub(crate) fn node_report(node: &Node, report: &NodeStatus) -> Option<NodeStatus> {
     let stored = &node.status;
     if report.epoch < stored.epoch {

@@ -1,5 +1,30 @@
-//! The replicated state: one consistent moment of the whole cluster, cheap to clone.
-//! Written only by [`State::apply`]; it decides nothing.
+//! The replicated state machine: all cluster objects as of one Raft log index.
+//!
+//! [`State::apply`] is the only write path. It is deterministic and makes no scheduling decisions, so all
+//! managers that apply the same log hold the same state.
+//!
+//! ```text
+//! read State ──► plan ──► Proposal ──► Raft log ──► apply ──► results ──► proposer
+//!                          └─ Group                   └─────► events ───► watchers
+//!                              ├─ guards
+//!                              └─ changes
+//! ```
+//!
+//! # Transactions
+//!
+//! Writers use optimistic concurrency. A writer reads the state and proposes a group of changes, with guards
+//! such as "this service is still at version 3" or "this name is free". If all guards hold when the entry is
+//! applied, the group is written atomically. Otherwise it is rejected with a conflict, and the other groups
+//! of the proposal are unaffected. Results are stored by request id, so that a retry is not applied twice.
+//!
+//! Tasks and nodes have a plan and a status with separate versions. Status reports need no guards, because
+//! the merge rules ignore stale ones.
+//!
+//! # Storage
+//!
+//! Objects live in persistent ordered maps, so a clone is a cheap, consistent view. Secondary indexes are
+//! derived from these tables and are rebuilt when a snapshot is loaded. A running checksum over all applied
+//! entries reveals managers that have diverged.
 
 mod address;
 mod answer;
@@ -58,7 +83,7 @@ pub use object::{Object, ObjectKey};
 pub use shoal_proto::level::CURRENT as LEVEL;
 pub use table::Table;
 
-/// Everything the managers agree on. Clone it to look at one moment without a lock.
+/// The cluster state on which all managers agree. Clone it to read a consistent view without holding a lock.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct State {
     index: u64,

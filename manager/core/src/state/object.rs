@@ -1,5 +1,4 @@
-//! One stored object of any kind, and what names it.
-//! Cloning either is cheap; nothing here looks at a state.
+//! A stored object of any kind, and its key. Both are cheap to clone.
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,16 +19,16 @@ use shoal_proto::stack::Stack;
 use shoal_proto::task::Task;
 use shoal_proto::volume::Volume;
 
-/// Names one object of the state.
+/// The key of an object in the state.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ObjectKey {
-    /// The one cluster.
+    /// The cluster singleton.
     Cluster,
     /// A node.
     Node(NodeId),
     /// A service.
     Service(ServiceId),
-    /// A revision.
+    /// A service revision.
     Revision(RevisionId),
     /// A slot of a service.
     Slot(ServiceId, SlotKey),
@@ -45,20 +44,20 @@ pub enum ObjectKey {
     Volume(VolumeId),
     /// A stack.
     Stack(StackId),
-    /// Credentials, by the registry's host.
+    /// Registry credentials, keyed by host.
     Registry(String),
 }
 
-/// One object of the state.
+/// An object in the state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Object {
-    /// The one cluster.
+    /// The cluster singleton.
     Cluster(Arc<Cluster>),
     /// A node.
     Node(Arc<Node>),
     /// A service.
     Service(Arc<Service>),
-    /// A revision.
+    /// A service revision.
     Revision(Arc<Revision>),
     /// A slot.
     Slot(Arc<Slot>),
@@ -79,7 +78,7 @@ pub enum Object {
 }
 
 impl ObjectKey {
-    /// What kind of object this names.
+    /// Returns the kind of the object.
     #[must_use]
     pub fn kind(&self) -> Kind {
         match self {
@@ -99,7 +98,7 @@ impl ObjectKey {
     }
 }
 
-/// Runs one expression over whatever object is inside.
+/// Evaluates an expression on the inner value of any variant.
 macro_rules! each {
     ($object:expr, $inner:ident => $then:expr) => {
         match $object {
@@ -120,7 +119,7 @@ macro_rules! each {
 }
 
 impl Object {
-    /// What names this object.
+    /// Returns the object's key.
     #[must_use]
     pub fn key(&self) -> ObjectKey {
         match self {
@@ -139,20 +138,20 @@ impl Object {
         }
     }
 
-    /// Its version and cause; for a task and a node that of the plan half.
+    /// Returns the object's metadata. For a task or node, it describes the plan and not the status.
     #[must_use]
     pub fn meta(&self) -> &Meta {
         each!(self, inner => &inner.meta)
     }
 
-    /// The same object under another meta.
     #[must_use]
     pub(crate) fn with_meta(mut self, meta: Meta) -> Self {
         each!(&mut self, inner => Arc::make_mut(inner).meta = meta);
         self
     }
 
-    /// The name it holds in the cluster, where its kind has unique names and it was not removed.
+    /// Returns the unique name that the object reserves. `None` if its kind has no unique names or it is
+    /// marked as removed.
     #[must_use]
     pub fn held_name(&self) -> Option<&str> {
         match self {
@@ -165,7 +164,7 @@ impl Object {
         }
     }
 
-    /// The stack it belongs to.
+    /// Returns the stack that the object belongs to, or its own id for a stack.
     #[must_use]
     pub fn stack(&self) -> Option<StackId> {
         match self {
@@ -178,7 +177,7 @@ impl Object {
         }
     }
 
-    /// The service it belongs to, or is.
+    /// Returns the service that the object belongs to, or its own id for a service.
     #[must_use]
     pub fn service(&self) -> Option<ServiceId> {
         match self {
@@ -191,7 +190,7 @@ impl Object {
         }
     }
 
-    /// The node it is on, or is.
+    /// Returns the node that the object is on, or its own id for a node.
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         match self {

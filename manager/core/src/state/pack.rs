@@ -1,4 +1,4 @@
-//! From many groups to entries of the log, each within the limits and in order.
+//! Packs groups into log entries that stay within the limits.
 
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
@@ -7,14 +7,15 @@ use super::change::{Group, Proposal};
 use super::encode::{EncodeError, encode};
 use super::limit::{ENTRY_BYTES_MAX, PROPOSAL_GROUPS_MAX, TRANSACTION_OBJECTS_MAX, within};
 
-/// Bytes of an entry that groups may fill: the rest is for what goes around them.
+/// The space for groups in a log entry. The remainder is reserved for the proposal's other fields.
 const GROUPS_BYTES_MAX: usize = ENTRY_BYTES_MAX - 64 * 1024;
 
 impl Proposal {
-    /// As many proposals as the limits ask for, with the groups in their order: how a leader's step is written.
+    /// Splits `groups` into as many proposals as the limits require, preserving their order. The leader
+    /// writes each step this way.
     ///
     /// # Errors
-    /// When one group alone is over a limit.
+    /// Fails if a single group exceeds a limit.
     pub fn pack(now: Timestamp, cause: &Cause, groups: Vec<Group>) -> Result<Vec<Self>, EncodeError> {
         let mut proposals = Vec::new();
         let (mut batch, mut objects, mut bytes) = (Vec::new(), 0, 0);

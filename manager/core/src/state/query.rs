@@ -1,4 +1,5 @@
-//! Questions to a state. All answers come in the order of ids or in one that is named, so that decisions repeat exactly.
+//! Read-only queries. Results are ordered by id unless documented otherwise, which keeps decisions
+//! deterministic.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -29,43 +30,44 @@ use super::index::{fold_name, page_of};
 use super::object::{Object, ObjectKey};
 
 impl State {
-    /// The nodes that are in the overlay.
+    /// Returns the nodes in the overlay.
     #[must_use]
     pub fn peers(&self) -> &OrdMap<NodeId, Peer> {
         &self.indexes.peers
     }
 
-    /// Index of the last applied entry.
+    /// Returns the index of the last applied log entry.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Newest cluster time of any applied entry: a new leader starts no earlier.
+    /// Returns the latest cluster time of any applied entry. A new leader's clock starts no earlier than
+    /// this.
     #[must_use]
     pub fn newest_time(&self) -> Timestamp {
         self.newest_time
     }
 
-    /// The cluster; none before it is made.
+    /// Returns the cluster object, or `None` before the cluster is initialized.
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.cluster.as_ref()
     }
 
-    /// In which the cluster's IPv6 addresses are; none before it is made.
+    /// Returns the cluster's IPv6 prefix, or `None` before the cluster is initialized.
     #[must_use]
     pub fn prefix(&self) -> Option<Prefix> {
         self.cluster().map(|cluster| Prefix::of_cluster(cluster.id))
     }
 
-    /// In which everybody on a network has an IPv6 address; none where it is of IPv4 alone.
+    /// Returns the prefix of the IPv6 addresses on a network, or `None` if the network is IPv4-only.
     #[must_use]
     pub fn prefix_of(&self, network: &Network) -> Option<Prefix> {
         self.prefix().filter(|_| network.spec.ipv6)
     }
 
-    /// The rules an operator may change; the defaults before there is a cluster.
+    /// Returns the cluster's settings, or the defaults before the cluster is initialized.
     #[must_use]
     pub fn cluster_spec(&self) -> &ClusterSpec {
         static DEFAULTS: LazyLock<ClusterSpec> = LazyLock::new(ClusterSpec::default);
@@ -75,7 +77,7 @@ impl State {
         }
     }
 
-    /// The cluster's level: 1 before there is a cluster.
+    /// Returns the cluster's compatibility level, which is 1 before the cluster is initialized.
     #[must_use]
     pub fn level(&self) -> u32 {
         self.cluster
@@ -83,14 +85,14 @@ impl State {
             .map_or(shoal_proto::level::FIRST, |cluster| cluster.level)
     }
 
-    /// Whether scheduling is paused after a restore.
+    /// Returns whether scheduling is paused after a restore.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         let restore = self.cluster.as_ref().and_then(|cluster| cluster.restore);
         restore.is_some_and(|restore| restore.paused)
     }
 
-    /// Any object by its key.
+    /// Looks up an object of any kind.
     #[must_use]
     pub fn object(&self, key: &ObjectKey) -> Option<Object> {
         match key {
@@ -109,13 +111,13 @@ impl State {
         }
     }
 
-    /// Who of this kind holds this name, ignoring case; removed services and stacks hold none.
+    /// Looks up an object by kind and name, ignoring case. Removed services and stacks are excluded.
     #[must_use]
     pub fn named(&self, kind: Kind, name: &str) -> Option<&ObjectKey> {
         self.indexes.names.get(&(kind, fold_name(name)))
     }
 
-    /// The service of this name, unless it was removed.
+    /// Looks up a service by name. Removed services are excluded.
     #[must_use]
     pub fn service_named(&self, name: &str) -> Option<&Arc<Service>> {
         match self.named(Kind::Service, name)? {
@@ -124,7 +126,7 @@ impl State {
         }
     }
 
-    /// The network of this name.
+    /// Looks up a network by name.
     #[must_use]
     pub fn network_named(&self, name: &str) -> Option<&Arc<Network>> {
         match self.named(Kind::Network, name)? {
@@ -133,7 +135,7 @@ impl State {
         }
     }
 
-    /// The secret of this name.
+    /// Looks up a secret by name.
     #[must_use]
     pub fn secret_named(&self, name: &str) -> Option<&Arc<Secret>> {
         match self.named(Kind::Secret, name)? {
@@ -142,7 +144,7 @@ impl State {
         }
     }
 
-    /// The config of this name.
+    /// Looks up a config by name.
     #[must_use]
     pub fn config_named(&self, name: &str) -> Option<&Arc<Config>> {
         match self.named(Kind::Config, name)? {
@@ -151,7 +153,7 @@ impl State {
         }
     }
 
-    /// The stack of this name, unless it was removed.
+    /// Looks up a stack by name. Removed stacks are excluded.
     #[must_use]
     pub fn stack_named(&self, name: &str) -> Option<&Arc<Stack>> {
         match self.named(Kind::Stack, name)? {
@@ -160,7 +162,7 @@ impl State {
         }
     }
 
-    /// All tasks of a service, slot by slot, and of each the oldest id first.
+    /// Returns all tasks of a service, ordered by slot and then by id.
     pub fn tasks_of_service(&self, service: ServiceId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
         self.indexes
             .tasks_by_slot
@@ -168,7 +170,7 @@ impl State {
             .filter_map(|(_, id)| self.tasks.get(id))
     }
 
-    /// Those of them that were made to replace another.
+    /// Returns the tasks of a service that were created to replace another task.
     pub(crate) fn successors_of(&self, service: ServiceId) -> Vec<TaskId> {
         if !self.indexes.successors.contains_key(&service) {
             return Vec::new();
@@ -178,7 +180,7 @@ impl State {
         successors.map(|task| task.id).collect()
     }
 
-    /// All tasks of a slot, oldest id first.
+    /// Returns all tasks of a slot, oldest id first.
     pub fn tasks_of_slot(
         &self,
         service: ServiceId,
@@ -190,13 +192,13 @@ impl State {
         page[first..end].iter().filter_map(|(_, id)| self.tasks.get(id))
     }
 
-    /// All tasks that have this node, oldest id first.
+    /// Returns all tasks assigned to a node, oldest id first.
     pub fn tasks_on_node(&self, node: NodeId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
         let listed = self.indexes.tasks_by_node.of(node);
         listed.iter().filter_map(|id| self.tasks.get(id))
     }
 
-    /// All tasks of a revision, slot by slot, and of each the oldest id first.
+    /// Returns all tasks of a revision, ordered by slot and then by id.
     pub fn tasks_of_revision(&self, revision: RevisionId) -> impl DoubleEndedIterator<Item = &Arc<Task>> {
         let is_used = self.indexes.made_of.contains_key(&revision);
         let service = self.revision(revision).filter(|_| is_used);
@@ -206,13 +208,13 @@ impl State {
         tasks.filter(move |task| task.plan.revision == revision)
     }
 
-    /// Services that have tasks, also those whose service is gone.
+    /// Returns the ids of all services that have tasks, including deleted services.
     pub fn services_with_tasks(&self) -> impl Iterator<Item = ServiceId> {
         let services: BTreeSet<ServiceId> = self.tasks().map(|task| task.plan.service).collect();
         services.into_iter()
     }
 
-    /// Revisions of a service by number, lowest first.
+    /// Returns a service's revisions in ascending order of number.
     pub fn revisions_of(&self, service: ServiceId) -> impl DoubleEndedIterator<Item = &Arc<Revision>> {
         self.indexes
             .revisions_by_service
@@ -220,7 +222,7 @@ impl State {
             .filter_map(|(_, id)| self.revisions.get(id))
     }
 
-    /// The newest revision of a service whose template has this digest.
+    /// Returns the service's newest revision with this template digest.
     #[must_use]
     pub fn revision_with_digest(&self, service: ServiceId, digest: Digest) -> Option<&Arc<Revision>> {
         self.revisions_of(service)
@@ -228,7 +230,7 @@ impl State {
             .find(|revision| revision.digest == digest)
     }
 
-    /// A service as somebody could ask for it.
+    /// Builds the spec of a service from its settings and its desired revision.
     #[must_use]
     pub fn spec_of(&self, service: &Service) -> Option<ServiceSpec> {
         Some(ServiceSpec {
@@ -238,7 +240,7 @@ impl State {
         })
     }
 
-    /// What a task is made of.
+    /// Returns the template of a task's revision.
     #[must_use]
     pub fn template_of(&self, task: &Task) -> Option<&Arc<TaskTemplate>> {
         self.revisions
@@ -246,13 +248,13 @@ impl State {
             .map(|revision| &revision.template)
     }
 
-    /// What is remembered of a slot.
+    /// Returns the stored record of a slot, if it has one.
     #[must_use]
     pub fn slot(&self, service: ServiceId, key: SlotKey) -> Option<&Arc<Slot>> {
         self.slots.get(&(service, key))
     }
 
-    /// All remembered slots of a service, by number, then by node.
+    /// Returns a service's slot records: numbered slots first, then per-node slots.
     pub fn slots_of(&self, service: ServiceId) -> impl Iterator<Item = &Arc<Slot>> {
         self.slots
             .from_key((service, SlotKey::Number(0)))
@@ -260,7 +262,7 @@ impl State {
             .map(|(_, slot)| slot)
     }
 
-    /// Volumes of this name, by node.
+    /// Returns the volumes with this name, ordered by node.
     pub fn volumes_named<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Arc<Volume>> + use<'a> {
         self.indexes
             .volumes_by_name
@@ -268,7 +270,7 @@ impl State {
             .filter_map(|(_, id)| self.volumes.get(id))
     }
 
-    /// Volumes a node holds.
+    /// Returns the volumes on a node.
     pub fn volumes_on_node(&self, node: NodeId) -> impl Iterator<Item = &Arc<Volume>> {
         self.indexes
             .volumes_by_node
@@ -276,7 +278,7 @@ impl State {
             .filter_map(|id| self.volumes.get(id))
     }
 
-    /// Volumes with a service's data.
+    /// Returns the volumes that hold a service's data.
     pub fn volumes_of_service(&self, service: ServiceId) -> impl Iterator<Item = &Arc<Volume>> {
         self.indexes
             .volumes_by_service
@@ -284,50 +286,50 @@ impl State {
             .filter_map(|id| self.volumes.get(id))
     }
 
-    /// Services that publish this port and were not removed; never more than one.
+    /// Returns the service that publishes this port; there is at most one. Removed services are excluded.
     pub fn port_holders(&self, protocol: Protocol, port: u16) -> impl Iterator<Item = ServiceId> + use<'_> {
         self.indexes.ports.of(&(protocol, port)).copied()
     }
 
-    /// Makes every port look free. Only for a scratch copy on which a transaction is planned.
+    /// Makes every port appear free. Use this only on a scratch copy for planning a transaction.
     pub(crate) fn clear_port_index(&mut self) {
         self.indexes.ports = Default::default();
     }
 
-    /// Services that publish ports on every node and were not removed; one may come more than once.
+    /// Returns the services that publish ingress ports, once per port. Removed services are excluded.
     pub fn services_with_ports(&self) -> impl Iterator<Item = ServiceId> + use<'_> {
         self.indexes.ports.values().copied()
     }
 
-    /// Revisions that name a secret, a config or a network.
+    /// Returns the revisions that refer to a secret, config or network.
     pub fn revisions_using(&self, used: &ObjectKey) -> impl Iterator<Item = &Arc<Revision>> + use<'_> {
         self.indexes.uses.of(used).filter_map(|id| self.revisions.get(id))
     }
 
-    /// Services, networks, secrets and configs of a stack.
+    /// Returns the services, networks, secrets and configs of a stack.
     pub fn stack_members(&self, stack: StackId) -> impl Iterator<Item = &ObjectKey> {
         self.indexes.stack_members.of(&stack)
     }
 
-    /// The stack whose history names this revision, so that it can be brought back.
+    /// Returns the stack that retains this service revision in its history for rollback.
     #[must_use]
     pub fn stack_remembering(&self, revision: RevisionId) -> Option<StackId> {
         self.indexes.stack_history.of(&revision).next().copied()
     }
 
-    /// Bytes by their digest, as far as they came.
+    /// Looks up a blob, which may be incomplete.
     #[must_use]
     pub fn blob(&self, digest: &Digest) -> Option<&Arc<Blob>> {
         self.blobs.get(digest)
     }
 
-    /// Credentials for a registry.
+    /// Returns the credentials for a registry.
     #[must_use]
     pub fn registry(&self, host: &str) -> Option<&Arc<Registry>> {
         self.registries.get(host)
     }
 
-    /// All registries with credentials, by host.
+    /// Returns all registry credentials, ordered by host.
     pub fn registries(&self) -> impl DoubleEndedIterator<Item = &Arc<Registry>> {
         self.registries.iter()
     }

@@ -1,4 +1,4 @@
-//! Who refers to an object: the meaning of the guard "nothing refers to this".
+//! References between objects. This module defines when the `Unreferenced` guard holds.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,13 +16,20 @@ use super::State;
 use super::object::ObjectKey;
 
 impl State {
-    /// The first object that refers to this one, so that it cannot go.
+    /// Returns the first object that refers to this one and so prevents its deletion.
     ///
-    /// - secret, config, network: a service whose wanted, last good or rolled-out revision names it, or a task that
-    ///   has not ended. An older revision in the history does not hold it: rotation would never end otherwise.
-    /// - revision: a service that wants or remembers it, any task made of it, or a stack whose history names it.
-    /// - node: a task that has not ended. Service: any task. Slot: a task that has not ended.
-    /// - stack: any member. Volume: a task of its service and node that mounts it and has not ended.
+    /// | Object | Referrers |
+    /// | --- | --- |
+    /// | secret, config, network | a service or non-terminal task with a revision in use that refers to it |
+    /// | revision | a service that uses it or has it as previous revision, any task of it, or a stack's history |
+    /// | node, slot | a non-terminal task |
+    /// | service | any task |
+    /// | stack | any member |
+    /// | volume | a non-terminal task of its service that mounts it on its node |
+    ///
+    /// A service uses its desired revision, its last good revision and both revisions of an unfinished
+    /// rollout. Older revisions do not pin secrets, configs or networks, because a rotation could otherwise
+    /// never finish.
     #[must_use]
     pub fn referrer(&self, key: &ObjectKey) -> Option<ObjectKey> {
         match key {
@@ -44,13 +51,13 @@ impl State {
         }
     }
 
-    /// The first secret or config that has these bytes as a version.
+    /// Returns the first secret or config that has a version with this content.
     #[must_use]
     pub fn blob_holder(&self, digest: &Digest) -> Option<&ObjectKey> {
         self.indexes.blob_holders.of(digest).next()
     }
 
-    /// Who needs this revision to be carried out: a service that goes to it, or a task that has not ended.
+    /// Returns a service or non-terminal task that still needs this revision in order to run.
     #[must_use]
     pub fn revision_in_use(&self, id: RevisionId) -> Option<ObjectKey> {
         let revision: &Revision = self.revision(id)?;
@@ -63,8 +70,8 @@ impl State {
         }
     }
 
-    /// Revisions of services that are gone, which only the deployments that are dropped still name: nobody else forgets
-    /// them.
+    /// Returns the revisions of deleted services that `dropped` refers to and `kept` does not. The caller
+    /// must delete them, because no other cleanup does.
     #[must_use]
     pub fn only_named_by(&self, dropped: &[StackRevision], kept: &[StackRevision]) -> Vec<Arc<Revision>> {
         let named = |deployments: &[StackRevision]| -> BTreeSet<RevisionId> {
@@ -107,7 +114,8 @@ impl State {
     }
 }
 
-/// Whether a service that was not removed wants this revision, may go back to it, or is on its way.
+/// Returns whether the revision is the service's desired or last good one, or part of its unfinished rollout.
+/// Always false for a removed service.
 fn goes_to(service: &Service, id: RevisionId) -> bool {
     let under_way = service
         .rollout

@@ -165,7 +165,7 @@ fn a_volume_is_held_by_the_task_that_mounts_it() {
     assert_eq!(fixture.state.volumes_named("data").count(), 1);
 }
 
-/// A stack that deployed these revisions, one after the other.
+/// Builds a stack with one deployment per given service revision.
 fn stack(fixture: &mut Fixture, deployed: &[(ServiceId, RevisionId)]) -> Stack {
     let one = |(at, (service, revision)): (usize, &(ServiceId, RevisionId))| StackRevision {
         number: at as u64 + 1,

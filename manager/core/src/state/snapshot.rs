@@ -1,4 +1,5 @@
-//! A whole state as bytes and back. Built from a clone, off the hot path; indexes are not written but rebuilt.
+//! State snapshots and the state checksum. Snapshots are encoded from a clone, off the hot path. Indexes are
+//! omitted and rebuilt on load.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,10 +19,11 @@ use super::encode::{DecodeError, EncodeError, decode, encode_to};
 use super::event::Event;
 use super::object::Object;
 
-/// An entry goes into the trail in pieces of about this size: fresh memory for all of a large one cost more than its hash.
+/// Log entries are hashed in chunks of about this size. Allocating a buffer for a whole large entry costs
+/// more than hashing it.
 const TRAIL_PIECE_BYTES: usize = 4 * 1_024;
 
-/// What is written of a state. A new field goes to the end and takes a default.
+/// The serialized form of a state. New fields must go last and have a default.
 #[derive(Serialize, Deserialize)]
 struct Snapshot {
     index: u64,
@@ -33,20 +35,20 @@ struct Snapshot {
 }
 
 impl State {
-    /// The whole state as bytes, equal on every manager that has applied the same entries.
+    /// Encodes the state. Managers that applied the same entries produce identical bytes.
     ///
     /// # Errors
-    /// When the encoder refuses, which only a defect can cause.
+    /// Fails if the encoder rejects the state, which indicates a bug.
     pub fn to_snapshot(&self) -> Result<Vec<u8>, EncodeError> {
         let mut bytes = Vec::new();
         self.write_snapshot(&mut bytes)?;
         Ok(bytes)
     }
 
-    /// As [`Self::to_snapshot`], without a copy of the state in memory.
+    /// Like [`Self::to_snapshot`], but streams to a writer instead of buffering the output.
     ///
     /// # Errors
-    /// When the writer fails, or the encoder refuses.
+    /// Fails if the writer or the encoder fails.
     pub fn write_snapshot(&self, mut out: impl std::io::Write) -> Result<(), EncodeError> {
         let snapshot = Snapshot {
             index: self.index,
@@ -67,18 +69,19 @@ impl State {
         encode_to(&mut out, self.level(), &snapshot)
     }
 
-    /// Reads a whole state.
+    /// Decodes a snapshot.
     ///
     /// # Errors
-    /// When it was written by a newer build, or holds anything this one does not know.
+    /// Fails if the snapshot is corrupt, was written by a newer build, or contains an unknown field or
+    /// variant.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Self, DecodeError> {
         Self::read_snapshot(bytes)
     }
 
-    /// As [`Self::from_snapshot`], from a reader.
+    /// Like [`Self::from_snapshot`], but streams from a reader.
     ///
     /// # Errors
-    /// Also when the reader fails.
+    /// Fails if the snapshot cannot be read or decoded.
     pub fn read_snapshot(input: impl std::io::Read) -> Result<Self, DecodeError> {
         let (_, snapshot): (u32, Snapshot) = decode("snapshot", input)?;
         let mut state = Self {
@@ -101,14 +104,15 @@ impl State {
         Ok(state)
     }
 
-    /// Equal on two managers exactly when all they wrote up to this index is equal: a hash over every entry's
-    /// results and writes. Costs nothing to ask.
+    /// Returns the running hash over the results and writes of all applied entries. It matches on two
+    /// managers at the same index exactly if they made the same writes. The value is maintained during apply,
+    /// so this call is free.
     #[must_use]
     pub fn trail(&self) -> Digest {
         self.trail
     }
 
-    /// Every object: the cluster first, then kind by kind in the order of their keys.
+    /// Returns all objects: the cluster first, then each kind in key order.
     pub fn objects(&self) -> impl Iterator<Item = Object> + '_ {
         let first = self.cluster.iter().cloned().map(Object::Cluster);
         first
@@ -125,6 +129,7 @@ impl State {
             .chain(self.registries.iter().cloned().map(Object::Registry))
     }
 
+    /// Folds the conflicts and writes of one log entry into the checksum.
     pub(super) fn follow_trail(&mut self, index: u64, results: &[GroupResult], events: &[Event]) {
         let refused: Vec<_> = results.iter().map(|result| result.as_ref().err()).collect();
         let mut bytes = Vec::with_capacity(2 * TRAIL_PIECE_BYTES);
@@ -137,15 +142,16 @@ impl State {
                 bytes.extend(so_far.as_bytes());
             }
             let left = event.after().ok_or_else(|| event.key());
-            // Managers of different releases must compute the same checksum. The encoding fails only in a dry run with
-            // content above the cluster's level, whose checksum is never used.
+            // Managers of different releases must compute the same checksum. Encoding fails only in a dry run
+            // with content above the cluster's level, and a dry run's checksum is never used.
             let _dry_run = level::encode(&mut bytes, self.level(), Layout::Positional, &left);
         }
         self.trail = Digest::of(&bytes);
     }
 }
 
-/// What was written with one cause shares it, but each object is read with a copy of its own.
+/// Deduplicates an object's cause. Objects that were written together share one allocation, but decoding
+/// gives each its own copy.
 fn sharing_cause(object: Object, known: &mut BTreeSet<Arc<Cause>>) -> Object {
     let mut meta = object.meta().clone();
     if let Some(cause) = known.get(&meta.cause) {

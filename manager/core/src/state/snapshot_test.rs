@@ -11,7 +11,7 @@ use crate::fixture::Fixture;
 use crate::state::blob::Chunk;
 use crate::state::{Change, Group, Proposal, State};
 
-/// One thing that happens to a cluster; numbers choose among what there is.
+/// A random operation on the state. Indexes select among the existing objects.
 #[derive(Debug, Clone)]
 enum Action {
     Node,

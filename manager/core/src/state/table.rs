@@ -1,5 +1,5 @@
-//! Ordered persistent tables, and the indexes over them. Cloning one costs nothing; iteration is in key order.
-//! Indexes are derived: never stored, rebuilt when a snapshot is read.
+//! Persistent ordered collections for tables and indexes. Cloning takes constant time, and iteration is in
+//! key order. Indexes are never serialized; they are rebuilt when a snapshot is loaded.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::vec_map::insert_tightly;
 
-/// Objects of one kind by their key.
+/// The objects of one kind, by key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 #[serde(bound(
@@ -24,7 +24,7 @@ use crate::vec_map::insert_tightly;
 pub struct Table<K: Ord, V>(OrdMap<K, Arc<V>>);
 
 impl<K: Ord + Clone, V> Table<K, V> {
-    /// The object under this key.
+    /// Returns the object with this key.
     pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&Arc<V>>
     where
         K: Borrow<Q>,
@@ -32,22 +32,22 @@ impl<K: Ord + Clone, V> Table<K, V> {
         self.0.get(key)
     }
 
-    /// All objects in the order of their keys.
+    /// Iterates over the objects in key order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Arc<V>> {
         self.0.iter().map(|(_, value)| value)
     }
 
-    /// All objects with their keys, in the order of the keys.
+    /// Iterates over the keys and objects in key order.
     pub fn entries(&self) -> impl DoubleEndedIterator<Item = (&K, &Arc<V>)> {
         self.0.iter()
     }
 
-    /// All objects from this key on, with their keys.
+    /// Iterates over the keys and objects, starting at `key`.
     pub fn from_key(&self, key: K) -> impl Iterator<Item = (&K, &Arc<V>)> {
         self.0.range(key..)
     }
 
-    /// What is not the same in an older moment of this table: as it was and as it is.
+    /// Returns the old and new value of every entry that differs from `older`.
     pub fn differences<'a>(
         &'a self,
         older: &'a Self,
@@ -62,24 +62,24 @@ impl<K: Ord + Clone, V> Table<K, V> {
         })
     }
 
-    /// How many there are.
+    /// Returns the number of objects.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
+    /// Returns whether the table has no objects.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Writes one and returns what was there.
+    /// Inserts an object and returns the previous value.
     pub(crate) fn put(&mut self, key: K, value: Arc<V>) -> Option<Arc<V>> {
         self.0.insert(key, value)
     }
 
-    /// Removes one and returns what was there.
+    /// Removes an object and returns it.
     pub(crate) fn delete<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<Arc<V>>
     where
         K: Borrow<Q>,
@@ -94,12 +94,12 @@ impl<K: Ord + Clone, V> Default for Table<K, V> {
     }
 }
 
-/// Many values under one key, both in order. One flat set: most keys have one value or two, for which a set of their own
-/// would take four hundred bytes.
+/// An ordered multimap, stored as one flat set of pairs. Most keys have one or two values, and a separate set
+/// for each would take 400 bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Multi<K: Ord, V: Ord>(OrdSet<(K, V)>);
 
-/// The place before or after all values of a key.
+/// A range bound that sorts before or after all values of a key.
 struct Edge<'k, K: ?Sized>(&'k K, Ordering);
 
 impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Equivalent<(K, V)> for Edge<'_, Q> {
@@ -123,7 +123,7 @@ impl<K: Ord + Clone, V: Ord + Clone> Multi<K, V> {
         self.0.remove(&(key, value));
     }
 
-    /// The values of a key.
+    /// Returns the values of a key, in order.
     pub(crate) fn of<'a, Q>(&'a self, key: &Q) -> impl DoubleEndedIterator<Item = &'a V> + use<'a, K, V, Q>
     where
         K: Borrow<Q>,
@@ -133,15 +133,15 @@ impl<K: Ord + Clone, V: Ord + Clone> Multi<K, V> {
         self.0.range(edges).map(|(_, value)| value)
     }
 
-    /// All values, by their keys.
+    /// Returns all values in key order.
     pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
         self.0.iter().map(|(_, value)| value)
     }
 
-    /// Keys from this one on, each once.
+    /// Returns the distinct keys, starting at `key`.
     pub(crate) fn keys_from<'a>(&'a self, key: &K) -> impl Iterator<Item = &'a K> + use<'a, K, V> {
         let first = self.0.range(Edge(key, Ordering::Less)..).next();
-        // Passes over the other values of each key.
+        // Skip the remaining values of each key.
         let next = |(key, _): &&'a (K, V)| self.0.range(Edge(key, Ordering::Greater)..).next();
         iter::successors(first, next).map(|(key, _)| key)
     }
@@ -153,8 +153,9 @@ impl<K: Ord + Clone, V: Ord + Clone> Default for Multi<K, V> {
     }
 }
 
-/// The same as [`Multi`] where there is a value for every task: a list for each key, which takes a third of the memory. It is
-/// copied when it changes, so no key may have more than some thousand.
+/// A compact alternative to [`Multi`] for indexes with an entry per task. It stores a sorted list per key,
+/// which takes a third of the memory. Lists are copied on write, so a key must not have more than a few
+/// thousand values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Lists<K: Ord, V>(OrdMap<K, Arc<Vec<V>>>);
 
@@ -164,7 +165,7 @@ impl<K: Ord + Copy, V: Ord + Copy> Lists<K, V> {
             self.0.insert(key, Arc::new(vec![value]));
             return;
         };
-        // Ids grow, so the end is looked at first.
+        // Ids increase over time, so try the end first.
         let found = match list.last() {
             Some(last) if *last >= value => list.binary_search(&value),
             _ => Err(list.len()),
@@ -174,7 +175,7 @@ impl<K: Ord + Copy, V: Ord + Copy> Lists<K, V> {
         };
         match Arc::get_mut(list) {
             Some(own) => insert_tightly(own, at, value),
-            // A plain copy would have no room, and be copied once more.
+            // A plain clone would have no spare capacity, and the insert would copy it again.
             None => *list = Arc::new([&list[..at], &[value], &list[at..]].concat()),
         }
     }
@@ -191,12 +192,12 @@ impl<K: Ord + Copy, V: Ord + Copy> Lists<K, V> {
         }
     }
 
-    /// The values of a key.
+    /// Returns the values of a key, in order.
     pub(crate) fn of(&self, key: K) -> &[V] {
         self.0.get(&key).map_or(&[], |list| list)
     }
 
-    /// The values of these keys, by their keys.
+    /// Returns the values of a range of keys, in key order.
     pub(crate) fn within(&self, keys: RangeInclusive<K>) -> impl DoubleEndedIterator<Item = &V> {
         self.0.range(keys).flat_map(|(_, list)| list.iter())
     }

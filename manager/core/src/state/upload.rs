@@ -1,4 +1,4 @@
-//! How pieces of content become a blob, and which blobs may be forgotten.
+//! Blob upload and garbage collection.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use super::blob::{
 use super::conflict::Conflict;
 
 impl State {
-    /// Blobs that nothing has used for an hour at `now`, and when the next one will be due. Each is forgotten
-    /// by a `BlobDelete` under the guard `BlobUnused`.
+    /// Returns the blobs that have been unreferenced for an hour at `now`, and the time at which the next one
+    /// expires. The caller deletes each with `BlobDelete`, guarded by `BlobUnused`.
     #[must_use]
     pub fn blobs_to_forget(&self, now: Timestamp) -> (Vec<Digest>, Option<Timestamp>) {
         let (mut due, mut next) = (Vec::new(), None::<Timestamp>);
@@ -31,8 +31,8 @@ impl State {
         (due, next)
     }
 
-    /// The unused blobs to delete early, oldest first, so that `bytes` more fit within the limit. Empty if they fit already,
-    /// or would not fit even then.
+    /// Returns the unused blobs to delete early, oldest first, so that `bytes` more fit within the limit.
+    /// Empty if they already fit, or would not fit even then.
     #[must_use]
     pub fn blobs_to_evict(&self, bytes: u64) -> Vec<Digest> {
         let mut excess = (self.blobs_bytes() + bytes).saturating_sub(BLOBS_BYTES_MAX);
@@ -53,7 +53,7 @@ impl State {
         Vec::new()
     }
 
-    /// Whether this piece can be taken.
+    /// Validates a chunk's size and offset. For the last chunk, also verifies the blob's digest.
     pub(super) fn check_chunk(&self, chunk: &Chunk) -> Result<(), Conflict> {
         let length = chunk.bytes.0.len() as u64;
         within("bytes of a piece of content", length, BLOB_CHUNK_BYTES_MAX as u64)?;
@@ -89,7 +89,7 @@ impl State {
         Ok(())
     }
 
-    /// Takes a piece that was checked; one that is here already only renews the hour.
+    /// Stores a validated chunk. A duplicate chunk only restarts the blob's retention period.
     pub(super) fn write_chunk(&mut self, chunk: &Chunk, now: Timestamp) {
         let ends = chunk.offset + chunk.bytes.0.len() as u64;
         let known = self
@@ -118,7 +118,7 @@ impl State {
         bytes
     }
 
-    /// Bytes of all blobs, as announced.
+    /// Returns the total declared size of all blobs.
     fn blobs_bytes(&self) -> u64 {
         self.blobs.iter().map(|blob| blob.total_bytes).sum()
     }

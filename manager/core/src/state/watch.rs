@@ -1,5 +1,7 @@
-//! The newest events in a bounded ring, for those who watch and come back: all of them in order and without a
-//! gap from a given index, or an explicit word that they must look at everything anew.
+//! A bounded buffer of recent events for watchers.
+//!
+//! A watcher resumes from a log index. It receives either all later events, in order and without gaps, or an
+//! explicit signal to resync from the full state.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -12,56 +14,58 @@ use super::event::Event;
 use super::object::Object;
 use super::{Batch, State};
 
-/// The newest events of one manager.
+/// A ring buffer of one manager's most recent events.
 #[derive(Debug, Clone)]
 pub struct Ring {
     events_max: usize,
     events: usize,
-    /// Everything up to here is gone from the ring.
+    /// Events up to and including this index have been discarded.
     forgotten: u64,
     newest: u64,
     entries: VecDeque<(u64, Arc<Batch>)>,
-    /// The time of each of `entries`.
+    /// The cluster time of each element of `entries`.
     times: VecDeque<Timestamp>,
-    /// The time of the entry at `forgotten`.
+    /// The cluster time of the entry at `forgotten`.
     forgotten_at: Timestamp,
 }
 
-/// What several entries changed, in order. Shared by all who ask: to copy it for each of many nodes takes long.
+/// The events of several log entries, in order. Batches are shared, because copying them for each node's
+/// session is slow.
 pub type Entries = Vec<Arc<Batch>>;
 
-/// What happened since an index.
+/// The result of reading the events after a log index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Since {
-    /// All of interest, in order, each with its index; nothing is missing up to `upto`.
+    /// All matching events through `upto`, without gaps.
     Events {
-        /// Ask again from here.
+        /// The index to resume from.
         upto: u64,
-        /// In order.
+        /// The events with their log indexes, in order.
         events: Vec<(u64, Event)>,
     },
-    /// The ring does not reach back that far, or the index lies ahead: read the state at or after `newest`.
+    /// The index is older than the buffer or ahead of it. The watcher must read the full state at `newest` or
+    /// later.
     Resync {
-        /// The newest index of the ring.
+        /// The newest index in the buffer.
         newest: u64,
     },
 }
 
-/// What a watcher wants to hear of. Every field that is set must fit.
+/// An event filter. An object must match every field that is set.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Interest {
-    /// Of these kinds; empty means all.
+    /// The object kinds to match. Empty matches all kinds.
     pub kinds: BTreeSet<Kind>,
-    /// Of this service.
+    /// Matches this service and its objects.
     pub service: Option<ServiceId>,
-    /// On this node.
+    /// Matches this node and the objects on it.
     pub node: Option<NodeId>,
-    /// Of this stack, as far as the object itself names it.
+    /// Matches this stack and the objects that refer to it directly.
     pub stack: Option<StackId>,
 }
 
 impl Ring {
-    /// A ring of at most `events_max` events that knows nothing up to `index`.
+    /// Creates an empty buffer that starts after `index` and holds at most `events_max` events.
     #[must_use]
     pub fn new(index: u64, events_max: usize) -> Self {
         Self {
@@ -75,7 +79,7 @@ impl Ring {
         }
     }
 
-    /// An empty ring that begins after a snapshot of `state`.
+    /// Creates an empty buffer that starts after a snapshot of `state`.
     #[must_use]
     pub fn after(state: &State, events_max: usize) -> Self {
         Self {
@@ -84,20 +88,21 @@ impl Ring {
         }
     }
 
-    /// The time of the entry at `index`, while the ring has it.
+    /// Returns the cluster time of the entry at `index`, if it is buffered.
     #[must_use]
     pub fn time_of(&self, index: u64) -> Option<Timestamp> {
         let position = self.entries.binary_search_by_key(&index, |(at, _)| *at).ok()?;
         self.times.get(position).copied()
     }
 
-    /// The time up to which events were discarded. Zero if none were.
+    /// Returns the time up to which events were discarded, or zero if none were.
     #[must_use]
     pub fn discarded_until(&self) -> Timestamp {
         self.forgotten_at
     }
 
-    /// Takes the events of one applied entry, oldest out first. An entry without events only moves the index.
+    /// Appends the events of an applied entry, and discards the oldest entries if the buffer is full. An
+    /// entry without events only advances the index.
     pub fn push(&mut self, index: u64, at: Timestamp, events: Vec<Event>) {
         self.newest = index;
         if !events.is_empty() {
@@ -115,19 +120,19 @@ impl Ring {
         }
     }
 
-    /// The newest index.
+    /// Returns the newest log index.
     #[must_use]
     pub fn newest(&self) -> u64 {
         self.newest
     }
 
-    /// From here on nothing is forgotten.
+    /// Returns the oldest index from which a watcher can resume.
     #[must_use]
     pub fn oldest(&self) -> u64 {
         self.forgotten
     }
 
-    /// What happened after `index`.
+    /// Returns the matching events after `index`.
     #[must_use]
     pub fn since(&self, index: u64, interest: &Interest) -> Since {
         let Some(entries) = self.entries_since(index) else {
@@ -144,7 +149,8 @@ impl Ring {
         }
     }
 
-    /// All that happened after `index`, and up to where nothing is missing; none: look at everything anew.
+    /// Returns the index to resume from and all batches after `index`. `None` means that the caller must
+    /// resync.
     #[must_use]
     pub fn all_since(&self, index: u64) -> Option<(u64, Entries)> {
         let entries = self.entries_since(index)?;
@@ -152,7 +158,8 @@ impl Ring {
         Some((self.newest, events))
     }
 
-    /// Entries with events after `index`; none where the ring does not reach back that far, or the index lies ahead.
+    /// Returns the buffered entries after `index`, or `None` if the index is older than the buffer or ahead
+    /// of it.
     fn entries_since(&self, index: u64) -> Option<impl Iterator<Item = &(u64, Arc<Batch>)>> {
         let reaches = (self.forgotten..=self.newest).contains(&index);
         let first = self.entries.partition_point(|(at, _)| *at <= index);
@@ -161,8 +168,8 @@ impl Ring {
 }
 
 impl Interest {
-    /// Whether the event concerns the watcher: as the object is, or as it was, so that one that moves out of
-    /// sight is still told.
+    /// Returns whether the object matches before or after the event, so that a watcher also sees an object
+    /// leave its filter.
     #[must_use]
     pub fn covers(&self, event: &Event) -> bool {
         let sides = [event.before(), event.after()];
@@ -172,7 +179,7 @@ impl Interest {
             .any(|object| self.covers_object(object))
     }
 
-    /// Whether an object concerns the watcher.
+    /// Returns whether the object matches the filter.
     #[must_use]
     pub fn covers_object(&self, object: &Object) -> bool {
         (self.kinds.is_empty() || self.kinds.contains(&object.key().kind()))

@@ -8,7 +8,7 @@ use super::{Interest, Ring, Since};
 use crate::fixture::Fixture;
 use crate::state::{Group, ObjectKey};
 
-/// A ring that has seen every proposal, and indexes of three registries' creations.
+/// Creates three registries. Returns a buffer that received their events, and the log index before the first.
 fn filled(events_max: usize) -> (Ring, u64) {
     let mut fixture = Fixture::new();
     let first = fixture.state.index();

@@ -1,4 +1,4 @@
-//! Writes one change whose group was found good: versions, times, indexes, and the event of it.
+//! Writes one change of a validated group: updates the version, timestamps and indexes, and emits the event.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::merge;
 use super::object::{Object, ObjectKey};
 
 impl State {
-    /// Writes a change; bytes have no row in the result.
+    /// Writes a change. Returns `None` for blob changes.
     pub(super) fn write(
         &mut self,
         entry: &Entry,
@@ -158,7 +158,7 @@ impl State {
         self.put_row(after);
     }
 
-    /// Puts an object as it is, with its indexes: also how a snapshot is read.
+    /// Inserts and indexes an object without changing its metadata. Used to load a snapshot.
     pub(super) fn insert_row(&mut self, object: Object) {
         self.indexes.insert(&object);
         self.put_row(object);
@@ -198,7 +198,7 @@ impl State {
         }
     }
 
-    /// The hour of bytes that nothing uses counts from the last change of their users.
+    /// Restarts the retention period of the blobs that a secret or config refers to.
     fn touch_blobs(&mut self, object: Option<&Object>, now: Timestamp) {
         let versions = match object {
             Some(Object::Secret(secret)) => &secret.versions,
@@ -219,7 +219,7 @@ impl State {
     }
 }
 
-/// An object as it is written. A task or node that is planned anew keeps what is known of it.
+/// Returns the object to store. An existing node keeps its status, and an existing task's status is merged.
 fn as_stored(before: Option<&Object>, object: &Object, meta: Meta) -> Object {
     match object {
         Object::Task(task) => {

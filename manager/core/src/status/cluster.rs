@@ -7,16 +7,16 @@ use shoal_proto::health::{Health, Problem};
 
 use super::Status;
 
-/// What Raft knows about one voting manager.
+/// Raft's view of one voting manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManagerReport {
-    /// Its node's name.
+    /// The name of the manager's node.
     pub name: String,
-    /// Why it cannot store log entries. `None` if it can.
+    /// The reason why the manager cannot store log entries. `None` if it is working.
     pub failure: Option<Health>,
 }
 
-/// How many voting managers can store log entries.
+/// The number of voting managers, and how many of them can store log entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quorum {
     /// Managers that are reachable and have disk space.
@@ -26,7 +26,7 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Counts `managers`.
+    /// Counts the working and voting managers.
     #[must_use]
     pub fn of(managers: &[ManagerReport]) -> Self {
         Self {
@@ -38,24 +38,24 @@ impl Quorum {
         }
     }
 
-    /// How many more managers may fail. `None` without a quorum.
+    /// Returns how many more managers may fail, or `None` without a quorum.
     #[must_use]
     pub const fn tolerance(self) -> Option<usize> {
         self.working.checked_sub(self.voters / 2 + 1)
     }
 }
 
-/// The health of the cluster, and everything in it that needs attention.
+/// The health of the cluster, with a list of its problems.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterHealth {
-    /// The cluster is `down` only without a quorum.
+    /// The overall health. The cluster is `down` only without a quorum.
     pub health: Health,
-    /// Most severe first.
+    /// The problems, most severe first.
     pub problems: Vec<Problem>,
 }
 
 impl Status<'_> {
-    /// The health of the cluster.
+    /// Returns the health of the cluster.
     #[must_use]
     pub fn cluster(&self, managers: &[ManagerReport]) -> ClusterHealth {
         let entry = |kind: &str, name: &str, health| Problem {
@@ -90,7 +90,7 @@ impl Status<'_> {
         }
     }
 
-    /// `all` is sorted with the most severe entry first.
+    /// Derives the overall health. `all` must be sorted with the most severe entry first.
     fn summarize(&self, quorum: Quorum, all: &[Problem]) -> Health {
         if quorum.tolerance().is_none() {
             let Quorum { working, voters } = quorum;

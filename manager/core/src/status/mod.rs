@@ -1,14 +1,17 @@
-//! The one definition of health. Lists, `why`, events and metrics only display what [`Status`] derives from the state.
+//! Health evaluation. Listings, `shoal why`, events and metrics all display the health that [`Status`]
+//! derives from the state.
 //!
 //! ```text
 //! task ──► slot ──► service ──► stack
 //!                          └──► cluster ◄── node, manager
 //! ```
 //!
-//! A task on a node that is down is `unknown` and never counts as running. A slot is available while one of its tasks runs.
-//! An unavailable slot is `updating` if its task is simply starting, and `down` if it has a cause: a lost node, a crash, no
-//! suitable node, or a missed progress deadline. A service with a slot that is down is `degraded`, or `down` if no slot is
-//! available. On a manager that cannot confirm its state with a quorum, everything is `unknown`.
+//! - A task on a node that is down is `unknown` and never counts as running.
+//! - A slot is available while one of its tasks runs. An unavailable slot is `updating` if its task is
+//!   starting normally. It is `down` after a lost node, a crash, a failure to find a suitable node, or a
+//!   missed progress deadline.
+//! - A service with a slot that is down is `degraded`, or `down` if no slot is available.
+//! - On a manager that cannot confirm its state with a quorum, every object is `unknown`.
 
 mod cluster;
 mod service;
@@ -26,7 +29,7 @@ use crate::stack::live_services;
 use crate::state::State;
 use crate::text;
 
-/// Derives health from one state at one time.
+/// Derives health from a state at a given time.
 #[derive(Debug, Clone, Copy)]
 pub struct Status<'a> {
     state: &'a State,
@@ -36,7 +39,7 @@ pub struct Status<'a> {
 }
 
 impl<'a> Status<'a> {
-    /// For a state that is known to be current.
+    /// Creates an evaluator for a state that is known to be current.
     #[must_use]
     pub const fn new(state: &'a State, now: Timestamp) -> Self {
         Self {
@@ -63,14 +66,15 @@ impl<'a> Status<'a> {
         Self { seen, ..self }
     }
 
-    /// Replaces `health` by `unknown` if the state cannot be confirmed.
+    /// Replaces `health` with `unknown` if the state cannot be confirmed.
     fn confirmed(&self, health: Health) -> Health {
         self.unconfirmed_since.map_or(health, |since| {
             HealthState::Unknown.because("this manager's copy of the state may be out of date", since)
         })
     }
 
-    /// The health of a node. Drained and paused nodes are healthy, because an operator asked for that.
+    /// Returns the health of a node. Drained and paused nodes are healthy, because an operator chose that
+    /// availability.
     #[must_use]
     pub fn node(&self, node: &Node) -> Health {
         let (status, since) = (&node.status, node.status.since);
@@ -112,7 +116,8 @@ impl<'a> Status<'a> {
         })
     }
 
-    /// The health of a stack: that of its worst service, except that it is `down` only if all of them are.
+    /// Returns the health of a stack. This is the health of its worst service, but `down` only if all
+    /// services are down.
     #[must_use]
     pub fn stack(&self, stack: &Stack) -> Health {
         let services = live_services(self.state, stack.id);

@@ -1,4 +1,4 @@
-//! The task counts and the health of a service.
+//! Derives a service's task counts and health from its slots and its rollout.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub struct ServiceStatus {
 }
 
 impl Status<'_> {
-    /// The task counts and the health of a service.
+    /// Returns the task counts and the health of a service.
     #[must_use]
     pub fn service(&self, service: &Arc<Service>) -> ServiceStatus {
         let Some(scope) = Scope::of(self.state, service) else {
@@ -82,14 +82,14 @@ impl Status<'_> {
         }
     }
 
-    /// Whether a service has all the healthy tasks of its wanted revision that it should have.
+    /// Returns whether the service has the desired number of healthy tasks of its desired revision.
     #[must_use]
     pub fn is_converged(&self, service: &Arc<Service>) -> bool {
         let status = self.service(service);
         status.health.updated >= status.desired
     }
 
-    /// The slots that would be available without the tasks of other revisions.
+    /// Counts the slots that would be available without the tasks of other revisions.
     fn updated_slots(&self, scope: &Scope<'_>, slots: &[&[&Arc<Task>]]) -> u64 {
         let updated = slots.iter().filter(|slot| {
             let current: Vec<_> = slot
@@ -103,7 +103,8 @@ impl Status<'_> {
         updated.count() as u64
     }
 
-    /// Includes the slots that the leader has yet to fill, so that a new service does not look complete.
+    /// Counts the desired slots of a global service. Includes slots that the leader has yet to fill, so that
+    /// a new service does not look complete.
     fn global_slots(&self, scope: &Scope<'_>, tasks: &[&Arc<Task>]) -> u64 {
         let wanted = tasks
             .iter()
@@ -130,7 +131,7 @@ impl Status<'_> {
 
     fn combine(&self, scope: &Scope<'_>, slots: &[Health], available: u64, desired: u64) -> Health {
         let is_short = available < desired || (scope.is_global() && available == 0);
-        // The slot of a global service on a lost node is a problem of that node, unless no other slot is left.
+        // For a global service, a slot on a lost node counts against the node, unless no other slot is left.
         let is_broken = |slot: &&Health| {
             slot.state == Down || (slot.state == Unknown && (!scope.is_global() || desired == 0))
         };
@@ -164,7 +165,7 @@ impl Status<'_> {
         }
     }
 
-    /// The health that follows from an unfinished update or rollback.
+    /// Returns the health implied by an unfinished update or rollback.
     fn update(&self, scope: &Scope<'_>) -> Option<Health> {
         let rollout = scope.service.rollout.as_ref()?;
         let kind = match rollout.direction {

@@ -18,7 +18,7 @@ use crate::text;
 const STABLE_MS: u64 = 10_000;
 
 impl Status<'_> {
-    /// The health of a task of the service in `scope`.
+    /// Returns the health of a task of the service in `scope`.
     #[must_use]
     pub fn task(&self, scope: &Scope<'_>, task: &Task) -> Health {
         let status = &task.status;
@@ -44,7 +44,7 @@ impl Status<'_> {
         }
     }
 
-    /// The health of a task that does not run yet.
+    /// Returns the health of a task that is not running yet.
     fn starting(&self, scope: &Scope<'_>, task: &Task) -> Health {
         let since = task.meta.created_at;
         let explain = |reason: &Reason| text::reason(self.state, reason);
@@ -78,7 +78,8 @@ impl Status<'_> {
         }
     }
 
-    /// The health of the slot that holds `tasks`, oldest first. `None` if the slot holds only history.
+    /// Returns the health of the slot that holds `tasks`, which are ordered oldest first. `None` if the slot
+    /// holds only history.
     pub(super) fn slot(&self, scope: &Scope<'_>, tasks: &[&Arc<Task>]) -> Option<Health> {
         let last = tasks.last()?;
         let wanted = || tasks.iter().filter(|task| task.plan.desired.wants_to_run());
@@ -109,7 +110,7 @@ impl Status<'_> {
         )
     }
 
-    /// The crash loop that a task is part of, unless it has been running for a while.
+    /// Returns the crash loop that a task is part of, unless the task has run for `STABLE_MS`.
     pub(super) fn crash_loop(&self, task: &Task) -> Option<Crashes> {
         let record = self.state.slot(task.plan.service, task.plan.slot)?;
         let is_stable = task.status.state == TaskState::Running && task.status.since + STABLE_MS <= self.now;
@@ -117,7 +118,7 @@ impl Status<'_> {
     }
 }
 
-/// Whether a task was replaced for a reason that nobody requested.
+/// Returns whether a task was replaced because of a failure rather than a request.
 const fn is_failure(reason: &Reason) -> bool {
     matches!(
         reason,

@@ -1,40 +1,40 @@
-//! Amounts of a node in words and numbers: what a task needs, what is free, and what is too little.
+//! Formatting of CPU, memory and PID amounts, and of a node's shortfall in them.
 
 use std::fmt;
 
 use shoal_proto::resources::Resources;
 
-/// Which amount.
+/// A kind of reservable node resource.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Amount {
-    /// Processor time, in billionths of a core.
+    /// CPU time, in billionths of a core.
     Cpus,
     /// Memory, in bytes.
     Memory,
-    /// Processes.
+    /// Number of processes.
     Pids,
 }
 
-/// All of them, in the order in which the filters ask.
+/// All kinds, in the order in which the scheduler's filters check them.
 pub const AMOUNTS: [Amount; 3] = [Amount::Cpus, Amount::Memory, Amount::Pids];
 
-/// An amount of which a node has too little for a task.
+/// A resource of which a node has too little for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shortfall {
-    /// Of what.
+    /// The resource kind.
     pub what: Amount,
-    /// What the task needs.
+    /// The amount that the task needs.
     pub needs: u64,
-    /// What nothing else holds.
+    /// The unreserved amount on the node.
     pub free: u64,
-    /// What the node has in all.
+    /// The node's total capacity.
     pub has: u64,
-    /// What is too little.
+    /// The amount by which the node falls short.
     pub missing: u64,
 }
 
 impl Amount {
-    /// So much of it.
+    /// Returns the amount of this kind in `resources`.
     #[must_use]
     pub const fn of(self, resources: &Resources) -> u64 {
         match self {
@@ -44,7 +44,7 @@ impl Amount {
         }
     }
 
-    /// The place where it is written.
+    /// Returns a mutable reference to the amount of this kind in `resources`.
     pub const fn of_mut(self, resources: &mut Resources) -> &mut u64 {
         match self {
             Self::Cpus => &mut resources.nano_cpus,
@@ -53,7 +53,7 @@ impl Amount {
         }
     }
 
-    /// A number of it with its unit, without its name: `512 MiB`.
+    /// Formats an amount with its unit but without the resource name, such as `512 MiB`.
     #[must_use]
     pub fn show(self, number: u64) -> String {
         match self {
@@ -63,7 +63,7 @@ impl Amount {
         }
     }
 
-    /// The largest amount up to this one that an operator would write: whole MiB, hundredths of a core.
+    /// Rounds down to a value that an operator would type: whole MiB, or hundredths of a core.
     #[must_use]
     pub const fn rounded(self, number: u64) -> u64 {
         let step = match self {
@@ -100,7 +100,7 @@ impl fmt::Display for Shortfall {
     }
 }
 
-/// In the largest unit of which there is a whole one.
+/// Formats a size in the largest unit that does not exceed it.
 fn bytes(number: u64) -> String {
     const UNITS: [(u64, &str); 4] = [
         (1 << 40, "TiB"),
@@ -110,7 +110,7 @@ fn bytes(number: u64) -> String {
     ];
     let unit = UNITS.iter().find(|(unit, _)| number >= *unit);
     match unit {
-        // Rounding would hide what is missing by a little.
+        // Keep the decimals, because rounding would hide a small shortfall.
         Some((unit, name)) if number.is_multiple_of(*unit) || number / unit < 1_000 => {
             format!("{} {name}", decimal(number, *unit))
         }
@@ -119,7 +119,8 @@ fn bytes(number: u64) -> String {
     }
 }
 
-/// At most two decimals, none that says nothing; never rounded to zero.
+/// Formats `number / unit` with at most two decimals and no trailing zeros. Rounds up, so that a nonzero
+/// value never shows as zero.
 fn decimal(number: u64, unit: u64) -> String {
     let hundredths = (u128::from(number) * 100).div_ceil(u128::from(unit));
     let (whole, rest) = (hundredths / 100, hundredths % 100);

@@ -1,5 +1,5 @@
-//! The chain that led here: deployments, revisions, lost nodes, replacements. Told from the links that are stored; what
-//! was forgotten is not made up.
+//! Reconstructs the timeline that led to the current state: deployments, revisions, lost nodes and task
+//! replacements. It uses only stored objects, so pruned history is omitted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,19 +14,19 @@ use shoal_proto::update::{Direction, Rollout, RolloutState};
 
 use super::{Look, words};
 
-/// Links that one answer tells at most; the newest are kept.
+/// Maximum number of timeline entries in an explanation. The newest are kept.
 pub const CAUSES_MAX: usize = 20;
 
-/// One link.
+/// One entry in the timeline.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cause {
-    /// When, in cluster time.
+    /// The cluster time of the event.
     pub at: Timestamp,
-    /// What happened.
+    /// A description of the event.
     pub what: String,
 }
 
-/// How a task came to be, from the deployment of its oldest known predecessor on.
+/// Returns a task's timeline, starting at the deployment of its oldest known predecessor.
 pub(super) fn of_task(look: &Look<'_>, task: &Task) -> Vec<Cause> {
     let mut causes = Vec::new();
     let mut revisions = BTreeSet::new();
@@ -45,7 +45,8 @@ pub(super) fn of_task(look: &Look<'_>, task: &Task) -> Vec<Cause> {
     in_order(causes)
 }
 
-/// How a service came to be as it is: what was asked for, its rollout, and why its tasks are not its first.
+/// Returns a service's timeline: its recent revisions, its rollout, its last change and the replacements
+/// behind its current tasks.
 pub(super) fn of_service(look: &Look<'_>, service: &Service) -> Vec<Cause> {
     let revisions = look.state.revisions_of(service.id).rev().take(3);
     let mut causes: Vec<Cause> = revisions.filter_map(|one| revision(look, one.id)).collect();
@@ -104,7 +105,7 @@ fn made(look: &Look<'_>, task: &Task) -> Cause {
     }
 }
 
-/// Since when a node is gone, while it is.
+/// Returns an entry for the loss of a node, if the node is still down.
 fn lost(look: &Look<'_>, id: shoal_proto::id::NodeId) -> Option<Cause> {
     let node = look.state.node(id)?;
     let status = &node.status;
@@ -126,7 +127,8 @@ fn lost(look: &Look<'_>, id: shoal_proto::id::NodeId) -> Option<Cause> {
     })
 }
 
-/// What made a revision: `deploy 14 of stack shop`, or the command.
+/// Returns an entry for the creation of a revision. It names the deployment (`deploy 14 of stack shop`) or
+/// the command.
 fn revision(look: &Look<'_>, id: RevisionId) -> Option<Cause> {
     let found = look.state.revision(id)?;
     let words = deployed(look, found).unwrap_or_else(|| words::cause(&found.meta.cause));

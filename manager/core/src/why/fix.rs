@@ -1,5 +1,9 @@
-//! The nearest change that makes room for a task that waits. Each candidate is tried on a copy of the node and of the
-//! template, with the scheduler's own filters, before it is suggested.
+//! Suggests the least disruptive changes that let a pending task be scheduled.
+//!
+//! For each node, the search builds up to three candidates that remove all of its obstacles, preferring a
+//! change to the node, to the service, or to other tasks on the host. Candidates are sorted by cost. Before
+//! one is suggested, it is applied to copies of the node and the template and verified with the scheduler's
+//! own filters. Adding a node is suggested last.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,22 +22,23 @@ use crate::scheduler::filter::Binding;
 use crate::scheduler::node_view::NodeView;
 use shoal_proto::constraint::{self, Operator, Subject};
 
-/// Fixes that one answer names at most.
+/// Maximum number of placement fixes in an explanation.
 pub const FIXES_MAX: usize = 5;
 
-/// Candidates that are tried at most, the nearest first.
+/// Maximum number of candidates to verify, cheapest first.
 const TRIED_MAX: usize = 400;
 
-/// One more thing to change is worse than any other change of the same thing.
+/// The cost of each additional change. It exceeds every weight below, so fixes with fewer changes are
+/// preferred.
 const ANOTHER_THING: u64 = 1_000;
 
-/// How far each change is from what an operator does without a thought; the order is what counts.
+/// The cost of each kind of change, from routine to disruptive. Only the order matters.
 mod weight {
     pub(super) const ACTIVATE: u64 = 10;
     pub(super) const UNDO_DRAIN: u64 = 20;
     pub(super) const LABEL: u64 = 30;
     pub(super) const CHANGE_LABEL: u64 = 45;
-    /// And a hundredth more for each percent that is too little.
+    /// A base cost. One point is added for each 2% of the reservation that is missing.
     pub(super) const RESERVE_LESS: u64 = 50;
     pub(super) const ROOM: u64 = 120;
     pub(super) const MAX_REPLICAS: u64 = 160;
@@ -45,18 +50,18 @@ mod weight {
     pub(super) const PLATFORM: u64 = 600;
 }
 
-/// Changes after which the task can be placed. One, where one is enough.
+/// A set of changes after which the task can be scheduled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fix {
-    /// What to change.
+    /// The changes, which must all be made.
     pub changes: Vec<Remedy>,
-    /// In words.
+    /// A description for the operator.
     pub words: String,
-    /// The commands that do it, as far as there are any.
+    /// The CLI commands for those changes that have one.
     pub commands: Vec<String>,
 }
 
-/// Which side should give way, where more than one could.
+/// The preferred target of a change, if an obstacle can be removed in several ways.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {
     Node,
@@ -64,7 +69,7 @@ enum Side {
     Host,
 }
 
-/// One candidate: everything that stands in the way on one node, taken out of it.
+/// The changes that remove all obstacles on one node.
 #[derive(Debug, Clone)]
 struct Candidate {
     node: NodeEdit,
@@ -77,7 +82,7 @@ struct Candidate {
     weight: u64,
 }
 
-/// What would help, the nearest first.
+/// Returns the verified fixes for a pending task, cheapest first.
 pub(super) fn fixes(look: &Look<'_>, asked: &Asked<'_>) -> Vec<Fix> {
     let request = asked.request(look);
     let mut candidates: Vec<(u64, &NodeView, Candidate)> = Vec::new();
@@ -107,7 +112,7 @@ pub(super) fn fixes(look: &Look<'_>, asked: &Asked<'_>) -> Vec<Fix> {
 }
 
 impl Fix {
-    /// A change of a node for its own sake.
+    /// Creates a fix that changes a node, independent of any task.
     pub(super) fn of_node(look: &Look<'_>, change: Remedy) -> Self {
         Self::of(look, &TaskTemplate::default(), vec![change])
     }
@@ -127,7 +132,7 @@ impl Fix {
 }
 
 impl Candidate {
-    /// None where something stands in the way that nobody can take away.
+    /// Builds a candidate. Returns `None` if there are no obstacles or one cannot be removed.
     fn of(
         look: &Look<'_>,
         asked: &Asked<'_>,
@@ -217,7 +222,8 @@ impl Candidate {
         Some(())
     }
 
-    /// A label where that is enough; else the constraint must go.
+    /// Satisfies a constraint by changing a node label if possible, and otherwise drops the constraint.
+    /// Returns the cost.
     fn meet(&mut self, asked: &Asked<'_>, view: &NodeView, (shown, side): (&str, Side)) -> Option<u64> {
         let written = asked.revision.template.placement.constraints.iter();
         let written = written.map(|text| (text, constraint::parse(text)));
@@ -239,7 +245,8 @@ impl Candidate {
         Some(if has { weight::CHANGE_LABEL } else { weight::LABEL })
     }
 
-    /// All amounts at once: less is asked for, or something else gives way.
+    /// Resolves all CPU, memory and PID shortfalls at once, by lowering the reservations or by freeing
+    /// capacity on the node. Returns the cost.
     fn fit(&mut self, look: &Look<'_>, asked: &Asked<'_>, view: &NodeView, side: Side) -> Option<u64> {
         if self.service.reservations.is_some() || self.room != Resources::default() {
             return Some(0);
@@ -253,7 +260,8 @@ impl Candidate {
             for short in &mut short {
                 short.missing += short.needs * (asked.pending(look) - 1);
             }
-            // The service's own tasks would only change places.
+            // Only other services can free capacity. Evicting this service's own tasks would make them
+            // pending instead.
             let others = view.held_by_others(asked.task.plan.service);
             if short.iter().any(|short| short.missing > short.what.of(&others)) {
                 return None;
@@ -282,7 +290,8 @@ impl Candidate {
         Some(weight + percent.min(weight::ROOM - weight::RESERVE_LESS))
     }
 
-    /// Countable things: fewer are asked for, or other services give some back.
+    /// Resolves a shortage of a generic resource, by requesting less or by freeing units that other services
+    /// hold. Returns the cost.
     fn count(
         &mut self,
         look: &Look<'_>,
@@ -335,7 +344,7 @@ impl Candidate {
         all
     }
 
-    /// Whether the filters let the task onto the node once all of it is done.
+    /// Returns whether the scheduler's filters accept the node after all changes are applied.
     fn helps(&self, look: &Look<'_>, asked: &Asked<'_>, view: &NodeView) -> bool {
         let mut view = view.clone();
         let node = Arc::make_mut(&mut view.node);
@@ -348,13 +357,14 @@ impl Candidate {
         }
         let mut template = TaskTemplate::clone(&asked.revision.template);
         self.service.apply(&mut template);
-        // Where tasks must be even a node that comes into question counts for the others, too.
+        // A node that becomes eligible also affects `max_skew` for the other nodes, so rebuild the request.
         let request = asked.request_for(look, &template, Some(&view));
         let left = request.obstacles(&view, &asked.binding, asked.old);
         left.iter().all(|obstacle| self.gives_way(obstacle))
     }
 
-    /// Whether it is among what others must give back.
+    /// Returns whether the obstacle disappears once other tasks release the resources that this candidate
+    /// lists.
     fn gives_way(&self, obstacle: &Obstacle) -> bool {
         match obstacle {
             Obstacle::Cpu { missing_nano_cpus } => *missing_nano_cpus <= self.room.nano_cpus,
@@ -369,7 +379,7 @@ impl Candidate {
     }
 }
 
-/// The largest reservation with which every replica fits on the nodes that lack nothing but capacity.
+/// Returns the largest reservation with which every replica fits on the nodes that lack only capacity.
 fn share_for_all(look: &Look<'_>, asked: &Asked<'_>, what: Amount) -> Option<u64> {
     let (service, template) = (asked.task.plan.service, &asked.revision.template);
     let replicas = look.state.service(service)?.settings.mode.scale()?;
@@ -416,7 +426,7 @@ fn share_for_all(look: &Look<'_>, asked: &Asked<'_>, what: Amount) -> Option<u64
     (low > 0).then_some(low)
 }
 
-/// A node that does not exist yet and would take the task; none where no node could.
+/// Describes a new node that would accept the task. Returns `None` if no new node could.
 fn newcomer(look: &Look<'_>, asked: &Asked<'_>) -> Option<Newcomer> {
     if asked.binding != Binding::Free || matches!(asked.task.plan.slot, SlotKey::Node(_)) {
         return None;
@@ -453,7 +463,8 @@ fn newcomer(look: &Look<'_>, asked: &Asked<'_>) -> Option<Newcomer> {
     std::iter::once(newcomer.clone()).chain(in_zones).find(fits)
 }
 
-/// The labels of nodes over which tasks must be even: one more node may be of use in some of them only.
+/// Returns the existing values of the spread label if `max_skew` is set. A new node may help in only some of
+/// these zones.
 fn zones(look: &Look<'_>, template: &TaskTemplate) -> BTreeSet<(String, String)> {
     let placement = &template.placement;
     let over = placement.spread.first().filter(|_| placement.max_skew > 0);
@@ -468,7 +479,7 @@ fn zones(look: &Look<'_>, template: &TaskTemplate) -> BTreeSet<(String, String)>
 }
 
 impl Newcomer {
-    /// As it would be on its first day.
+    /// Builds the node as it would be right after joining.
     fn node(&self, look: &Look<'_>, asked: &Asked<'_>) -> Node {
         let mut resources = self.resources;
         for what in AMOUNTS {

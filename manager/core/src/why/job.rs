@@ -1,4 +1,4 @@
-//! What is told of a job: how much of it is done, where its newest iteration stands, and the slots that are not done.
+//! Explains a job: its progress, the state of its newest iteration, and its unfinished slots.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::orchestrator::job::{Stage, stage};
 use crate::orchestrator::scope::Scope;
 use crate::orchestrator::slot::{self, Facts};
 
-/// `2 of 5 completions are done, 1 task runs`, and what else there is to say.
+/// Summarizes a job's progress, such as `2 of 5 completions are done, 1 running`.
 pub(super) fn summary(look: &Look<'_>, job: &Service) -> Option<String> {
     let scope = Scope::of(look.state, look.state.service(job.id)?)?;
     let slots = slot::slots_of(&scope, &slot::tasks_by_slot(look.state, job.id));
@@ -44,7 +44,7 @@ pub(super) fn summary(look: &Look<'_>, job: &Service) -> Option<String> {
     Some(format!("{said}; revision {number} is its iteration"))
 }
 
-/// Where the iteration stands.
+/// Describes the state of the current iteration.
 pub(super) fn stands(look: &Look<'_>, job: &Service) -> Option<String> {
     let job = job.job.as_ref()?;
     let since = words::since(look.now, job.since);
@@ -64,7 +64,8 @@ pub(super) fn stands(look: &Look<'_>, job: &Service) -> Option<String> {
     })
 }
 
-/// Slots that are not done; those whose turn comes later are not among them.
+/// Returns the issues of slots that are active or have failed for good. Slots that have not started yet are
+/// excluded.
 pub(super) fn matters(
     look: &Look<'_>,
     scope: &Scope<'_>,

@@ -1,5 +1,10 @@
-//! Why a task, a service or a node is as it is: told from what is stored and from what the scheduler itself says.
-//! Reads only, and never part of a decision.
+//! The backend of `shoal why`: explains the current state of a task, service or node.
+//!
+//! An explanation has a one-line summary, supporting facts, a list of issues and a timeline, all derived from
+//! the stored state. For a pending task, it also shows why each node rejects the task and suggests fixes.
+//! Both come from running the scheduler's own filters on a scratch copy, so they agree with real placement.
+//!
+//! This module is read-only and never influences a scheduling decision.
 
 pub mod amount;
 pub mod cause;
@@ -28,10 +33,10 @@ pub use fix::Fix;
 pub use verdict::Verdict;
 pub(crate) use words::span;
 
-/// Slots, tasks or lines of one kind that one answer names at most.
+/// Maximum number of slots, tasks or other items of one kind in an explanation.
 pub const LISTED_MAX: usize = 100;
 
-/// One moment of a cluster that is looked at.
+/// A read-only view of the cluster at one point in time, from which explanations are built.
 #[derive(Debug)]
 pub struct Look<'a> {
     state: &'a State,
@@ -39,44 +44,44 @@ pub struct Look<'a> {
     nodes: Nodes,
 }
 
-/// What is to be said.
+/// The explanation of a task, service or node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Explanation {
-    /// `web.1`, `web`, or the host's name.
+    /// The object's name: `web.1`, `web` or a hostname.
     pub name: String,
-    /// The one line that answers.
+    /// A one-line summary.
     pub summary: String,
-    /// What else bears on it, a line each.
+    /// Supporting details, one line each.
     pub facts: Vec<String>,
-    /// For a task without a node: what each node says to it, the nearest first.
+    /// For a pending task, each node's filter result, fewest obstacles first.
     pub verdicts: Vec<Verdict>,
-    /// Nodes whose verdict is left out.
+    /// The number of nodes omitted from `verdicts`.
     pub verdicts_left_out: usize,
-    /// What would help, the nearest first.
+    /// Suggested fixes, least disruptive first.
     pub fixes: Vec<Fix>,
-    /// What is not as wanted: slots of a service, tasks that have to do with a node.
+    /// The slots of a service, or the tasks related to a node, that are not in their desired state.
     pub matters: Vec<Matter>,
-    /// How it came to this, oldest first.
+    /// The events that led to the current state, oldest first.
     pub causes: Vec<Cause>,
 }
 
-/// One thing that is not as wanted, and why.
+/// A slot or task that is not in its desired state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Matter {
-    /// `web.1`.
+    /// The slot's name, such as `web.1`.
     pub name: String,
-    /// The task, where there is one.
+    /// The affected task, if there is one.
     pub task: Option<TaskId>,
-    /// The node it has.
+    /// The affected node, if there is one.
     pub node: Option<NodeId>,
-    /// Where it stands, in a word.
+    /// A short state label, such as `pending`.
     pub stands: String,
-    /// Why.
+    /// The explanation for the operator.
     pub reason: String,
 }
 
 impl<'a> Look<'a> {
-    /// At a state, at a cluster time.
+    /// Creates a context for `state` at cluster time `now`.
     #[must_use]
     pub fn at(state: &'a State, now: Timestamp) -> Self {
         Self {
@@ -90,7 +95,7 @@ impl<'a> Look<'a> {
         words::node_name(self.state, id)
     }
 
-    /// `web.1`, or `web.HOST` for a global service.
+    /// Returns `web.1`, or `web.HOST` for a global service.
     fn slot_name(&self, service: &str, slot: SlotKey) -> String {
         match slot {
             SlotKey::Number(number) => format!("{service}.{number}"),
@@ -98,7 +103,7 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// A task as people know it: `web.2`, or `log.h3` of a global service.
+    /// Returns a task's display name: `web.2`, or `log.h3` for a global service.
     #[must_use]
     pub fn task_name(&self, task: &shoal_proto::task::Task) -> String {
         let service = self.state.service(task.plan.service);
@@ -114,7 +119,7 @@ impl<'a> Look<'a> {
         self.now
     }
 
-    /// With names of nodes in place of ids.
+    /// Formats a reason with node names instead of ids.
     pub(crate) fn reason(&self, reason: &Reason) -> String {
         words::reason(self.state, reason)
     }

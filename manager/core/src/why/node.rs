@@ -1,4 +1,5 @@
-//! Why a node is as it is: down, drained, paused, full; what it could not take, and what waits for it.
+//! Explains a node: its state, availability and capacity, the pending tasks that it rejects, and the tasks
+//! that wait for it.
 
 use shoal_proto::id::NodeId;
 use shoal_proto::node::{Availability, Node, NodeState};
@@ -13,7 +14,7 @@ use crate::orchestrator::slot::is_open;
 use crate::scheduler::needs_node;
 
 impl<'a> Look<'a> {
-    /// What is to be said of a node; none when there is no such node.
+    /// Explains a node. Returns `None` if it does not exist.
     #[must_use]
     pub fn why_node(&self, id: NodeId) -> Option<Explanation> {
         let node: &'a Node = self.state.node(id)?;
@@ -106,7 +107,7 @@ fn facts(look: &Look<'_>, node: &Node) -> Vec<String> {
     facts
 }
 
-/// A task that is on the node and should not be, or that waits for it to come back.
+/// Returns an issue for a task that should leave the node or is waiting for it to recover.
 fn stays(look: &Look<'_>, node: &Node, task: &Task) -> Option<Matter> {
     let lost = node.status.state != NodeState::Ready && task.plan.desired.wants_to_run();
     let should_go = node.plan.availability == Availability::Drain || node.plan.removing_since.is_some();
@@ -125,7 +126,7 @@ fn stays(look: &Look<'_>, node: &Node, task: &Task) -> Option<Matter> {
     })
 }
 
-/// A task that waits and that this node cannot take.
+/// Returns an issue for a pending task that this node rejects.
 fn refused<'a>(look: &Look<'a>, id: NodeId, task: &'a Task) -> Option<Matter> {
     let asked = Asked::of(look, task)?;
     let verdict = asked.verdict(look, id)?;
@@ -158,7 +159,7 @@ fn fixes(look: &Look<'_>, node: &Node) -> Vec<Fix> {
         .collect()
 }
 
-/// The last thing that was changed about it, by whoever did.
+/// Returns the node's timeline: when it joined, the last change to its plan, and when it stopped being ready.
 fn changed(node: &Node) -> Vec<Cause> {
     let mut all = vec![Cause {
         at: node.meta.created_at,

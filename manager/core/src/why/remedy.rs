@@ -1,5 +1,5 @@
-//! What would help a task that waits, as changes of one thing each, with the command where there is one.
-//! Values and their words; which of them helps is decided in `fix`.
+//! The individual changes that can unblock a pending task, with their descriptions and CLI commands. The
+//! `fix` module selects among them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,53 +13,53 @@ use shoal_proto::service::{Platform, TaskTemplate};
 use super::amount::{AMOUNTS, Amount};
 use super::{Look, things, words};
 
-/// A change of one thing.
+/// One suggested change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remedy {
-    /// Of what the operator said of a node.
+    /// Change a node's availability or labels.
     Node(NodeEdit),
-    /// Of what the service asks for.
+    /// Change the service's template.
     Service(ServiceEdit),
-    /// The node is down: it must come back.
+    /// Recover a node that is down.
     Return(NodeId),
-    /// Something else must give way on a node.
+    /// Free CPU, memory or PIDs on a node.
     Room {
-        /// Where.
+        /// The node that lacks capacity.
         node: NodeId,
-        /// How much.
+        /// The amounts to free.
         missing: Resources,
     },
-    /// Others must give host ports back.
+    /// Free host ports that other tasks hold.
     Ports {
-        /// Where.
+        /// The node on which the ports are taken.
         node: NodeId,
-        /// The ports and who has them.
+        /// Each port and the task that holds it.
         taken: Vec<(u16, TaskId)>,
     },
-    /// Others must give countable things back.
+    /// Free generic resources that other tasks hold.
     Things {
-        /// Where.
+        /// The node that has the resources.
         node: NodeId,
-        /// What is too little, and who has the others.
+        /// Each shortage and the tasks that hold the resource.
         held: Vec<(Obstacle, Vec<TaskId>)>,
     },
-    /// The node lacks plugins, as `kind/name`.
+    /// Install missing plugins on a node.
     Plugins {
-        /// Where.
+        /// The node that lacks the plugins.
         node: NodeId,
-        /// Which.
+        /// The plugins, as `kind/name`.
         names: Vec<String>,
     },
-    /// One more node.
+    /// Add a node to the cluster.
     NewNode(Newcomer),
 }
 
-/// What of a node's plan would change.
+/// A suggested change to a node's plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEdit {
-    /// Which.
+    /// The node to change.
     pub node: NodeId,
-    /// To this, where it changes.
+    /// The new availability, if it changes.
     pub availability: Option<Availability>,
     /// Labels to set.
     pub labels_add: BTreeMap<String, String>,
@@ -67,40 +67,40 @@ pub struct NodeEdit {
     pub labels_rm: BTreeSet<String>,
 }
 
-/// What of a service's template would change.
+/// A suggested change to a service's template.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceEdit {
-    /// Which.
+    /// The service to change.
     pub service: ServiceId,
-    /// Constraints to remove, as written.
+    /// Constraints to remove, spelled as in the spec.
     pub constraints_rm: Vec<String>,
-    /// Reservations in place of those it has.
+    /// The new reservations, if they change.
     pub reservations: Option<Resources>,
-    /// `max_replicas_per_node` in place of what it is.
+    /// The new `max_replicas_per_node`, if it changes.
     pub max_replicas: Option<u64>,
-    /// `max_skew` in place of what it is.
+    /// The new `max_skew`, if it changes.
     pub max_skew: Option<u64>,
-    /// Platforms the image should be there for, too.
+    /// Additional platforms that the image must support.
     pub platforms_add: Vec<Platform>,
-    /// Countable things of which it would ask for so many, by kind.
+    /// The new count to request of each generic resource kind.
     pub things: BTreeMap<String, u64>,
 }
 
-/// A node that would take the task.
+/// The requirements for a new node that would accept the task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Newcomer {
-    /// Labels it needs.
+    /// The required labels.
     pub labels: BTreeMap<String, String>,
-    /// What it must have free.
+    /// The required free capacity.
     pub resources: Resources,
-    /// What the image is there for; none means any.
+    /// The required platform. `None` means any.
     pub platform: Option<Platform>,
-    /// Countable things it must lend.
+    /// The generic resources that the node must advertise.
     pub things: Things,
 }
 
 impl NodeEdit {
-    /// Nothing of it.
+    /// Creates an edit with no changes.
     #[must_use]
     pub const fn nothing(node: NodeId) -> Self {
         Self {
@@ -115,7 +115,7 @@ impl NodeEdit {
         *self == Self::nothing(self.node)
     }
 
-    /// Carries it out on a copy.
+    /// Applies the edit to a copy of the node's plan.
     pub fn apply(&self, plan: &mut shoal_proto::node::NodePlan) {
         plan.availability = self.availability.unwrap_or(plan.availability);
         plan.labels.extend(self.labels_add.clone());
@@ -160,7 +160,7 @@ impl NodeEdit {
 }
 
 impl ServiceEdit {
-    /// Nothing of it.
+    /// Creates an edit with no changes.
     #[must_use]
     pub const fn nothing(service: ServiceId) -> Self {
         Self {
@@ -178,7 +178,7 @@ impl ServiceEdit {
         *self == Self::nothing(self.service)
     }
 
-    /// Carries it out on a copy.
+    /// Applies the edit to a copy of the service's template.
     pub fn apply(&self, template: &mut TaskTemplate) {
         let placement = &mut template.placement;
         placement
@@ -196,7 +196,7 @@ impl ServiceEdit {
         }
     }
 
-    /// The amounts that would change: what, from how much, to how much.
+    /// Returns the kind, old amount and new amount of each reservation that changes.
     fn amounts(&self, before: &Resources) -> Vec<(Amount, u64, u64)> {
         let Some(after) = self.reservations else {
             return Vec::new();
@@ -239,7 +239,7 @@ impl ServiceEdit {
         format!("service {name}: {}", all.join(", "))
     }
 
-    /// None where no flag changes all of it.
+    /// Returns the `shoal service update` command, or `None` if part of the edit has no flag.
     fn command(&self, look: &Look<'_>, template: &TaskTemplate) -> Option<String> {
         let mut line = "shoal service update".to_owned();
         for (what, _, after) in self.amounts(&template.resources.reservations) {
@@ -296,7 +296,7 @@ impl Newcomer {
 }
 
 impl Remedy {
-    /// In words.
+    /// Describes the change for the operator.
     #[must_use]
     pub fn words(&self, look: &Look<'_>, template: &TaskTemplate) -> String {
         match self {
@@ -346,7 +346,7 @@ impl Remedy {
         }
     }
 
-    /// As an operator would type it, where one command does it.
+    /// Returns the CLI command for the change, if there is one.
     #[must_use]
     pub fn command(&self, look: &Look<'_>, template: &TaskTemplate) -> Option<String> {
         match self {
@@ -362,7 +362,7 @@ impl Remedy {
     }
 }
 
-/// What is too little, as a thing to be given back: `1 gpu`, `gpu GPU-1`.
+/// Formats the generic resources to free, such as `1 gpu` or `gpu GPU-1`.
 fn lacking(what: &Obstacle) -> String {
     match what {
         Obstacle::Things { kind, missing } => format!("{missing} {kind}"),

@@ -1,4 +1,4 @@
-//! Why a service is as it is: how many of its tasks run, where its rollout stands, and each slot that is not as wanted.
+//! Explains a service: its task counts, its rollout, and each slot that is not in its desired state.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::scheduler::{filter, needs_node};
 use crate::status::{ServiceStatus, Status};
 
 impl<'a> Look<'a> {
-    /// What is to be said of a service; none when there is no such service.
+    /// Explains a service. Returns `None` if it does not exist.
     #[must_use]
     pub fn why_service(&self, id: ServiceId) -> Option<Explanation> {
         let service: &'a Arc<Service> = self.state.service(id)?;
@@ -33,7 +33,7 @@ impl<'a> Look<'a> {
             return Some(said);
         }
         let health = Status::new(self.state, self.now).service(service).health.health;
-        // A paused update has a fact of its own.
+        // A paused update is already reported by the rollout line.
         if health.state > HealthState::Paused {
             said.facts.insert(
                 0,
@@ -174,7 +174,7 @@ fn matters<'a>(look: &Look<'a>, scope: &Scope<'a>) -> Vec<Matter> {
     all
 }
 
-/// A node that has no task of a global service.
+/// Returns an issue that explains why a node has no task of a global service.
 fn passed_by(look: &Look<'_>, scope: &Scope<'_>, node: &shoal_proto::node::Node) -> Option<Matter> {
     let request = scope.request(scope.wanted.id)?;
     let obstacle = request.suitability(node).or_else(|| filter::availability(node))?;
@@ -226,7 +226,8 @@ pub(super) fn matter(look: &Look<'_>, scope: &Scope<'_>, facts: &Facts<'_>) -> O
     (!scope.standing(main).is_fine()).then(|| of(main, task::line(look, main)))
 }
 
-/// A slot that nobody fills; none when its tasks merely stop, and nothing is wanted of it.
+/// Returns an issue for a slot that stays empty because its restart policy allows no more restarts. Returns
+/// `None` for any other slot without a current task.
 fn empty(look: &Look<'_>, scope: &Scope<'_>, facts: &Facts<'_>, name: String) -> Option<Matter> {
     let slot = look.state.slot(scope.service.id, facts.key)?;
     let spent = restart::is_spent(&scope.service.settings.restart, slot);

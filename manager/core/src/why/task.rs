@@ -1,4 +1,5 @@
-//! Why a task is where it is: it waits for a place, for a delay, for another task, for its agent; or it ended.
+//! Explains a task: whether it is waiting for a node, a restart delay, another task or its agent, or why it
+//! ended.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::scheduler::{needs_node, volumes};
 use crate::state::State;
 
 impl<'a> Look<'a> {
-    /// What is to be said of a task; none when there is no such task.
+    /// Explains a task. Returns `None` if it does not exist.
     #[must_use]
     pub fn why_task(&self, id: TaskId) -> Option<Explanation> {
         let task: &'a Arc<Task> = self.state.task(id)?;
@@ -36,7 +37,8 @@ impl<'a> Look<'a> {
     }
 }
 
-/// The ways to go on when a task cannot use its volumes where they are: on a node that is lost, or that its constraints exclude.
+/// Suggests fixes for a task that cannot use its volumes, because their node is lost or is excluded by the
+/// task's constraints.
 pub(super) fn volume_fixes(look: &Look<'_>, task: &Task) -> Vec<Fix> {
     let state = look.state;
     let slot = state
@@ -100,7 +102,8 @@ pub(super) fn volume_fixes(look: &Look<'_>, task: &Task) -> Vec<Fix> {
 }
 
 impl Explanation {
-    /// Adds what the nodes say to a task that waits, and what would help.
+    /// Runs the scheduler for a pending task, and adds the outcome, each node's filter result and the
+    /// suggested fixes.
     pub(super) fn judge<'a>(&mut self, look: &Look<'a>, task: &'a Task) {
         let Some(asked) = Asked::of(look, task) else {
             return self.facts.push("its revision is not there any more".to_owned());
@@ -122,7 +125,7 @@ impl Explanation {
     }
 }
 
-/// Where a task stands, in a line, as far as it is stored.
+/// Describes a task's status in one line, using only stored data.
 pub(super) fn line(look: &Look<'_>, task: &Task) -> String {
     let place = task
         .plan
@@ -175,7 +178,8 @@ pub(super) fn line(look: &Look<'_>, task: &Task) -> String {
     }
 }
 
-/// What holds back a task that has all it needs.
+/// Describes why a task is held before starting: a crash loop, a restart delay or a predecessor that has not
+/// ended.
 fn held(look: &Look<'_>, task: &Task) -> Option<String> {
     if task.plan.desired != DesiredState::Ready {
         return None;
@@ -197,7 +201,8 @@ fn held(look: &Look<'_>, task: &Task) -> Option<String> {
     ))
 }
 
-/// Of a task that waits because those before it in its slot failed one after the other: how many, and when it starts.
+/// Describes the crash loop that delays a task: the number of crashes and the time until the next start.
+/// Returns `None` if there is none.
 #[must_use]
 pub fn crash_loop(state: &State, task: &Task, now: Timestamp) -> Option<String> {
     let until = restart::held_until(task, now).filter(|_| task.plan.desired == DesiredState::Ready)?;

@@ -1,4 +1,5 @@
-//! Countable things of which a node has too few for a task: who has them, in numbers, and who would have to give way.
+//! Explains shortages of generic resources such as GPUs: the counts, the current holders, and the tasks that
+//! would have to release them.
 
 use shoal_proto::generic::{Portion, Quantity, Things, Wishes};
 use shoal_proto::id::TaskId;
@@ -9,10 +10,11 @@ use super::verdict::Asked;
 use crate::scheduler::generic::Shelf;
 use crate::scheduler::node_view::NodeView;
 
-/// Holders that are named; the others are counted.
+/// Maximum number of holders listed by name. The rest are counted.
 const HOLDERS_MAX: usize = 5;
 
-/// `0 of 2 gpu free, needs 1: held by train.1`; none for obstacles of other kinds.
+/// Describes a generic resource obstacle, such as `0 of 2 gpu free, needs 1: held by train.1`. Returns `None`
+/// for other obstacles.
 pub(super) fn say(
     look: &Look<'_>,
     asked: &Asked<'_>,
@@ -49,7 +51,7 @@ pub(super) fn say(
     }
 }
 
-/// Tasks by their names, the first few.
+/// Formats the names of up to `HOLDERS_MAX` tasks, and the number of remaining ones.
 pub(super) fn names(look: &Look<'_>, tasks: &[TaskId]) -> String {
     let name = |id: &TaskId| {
         look.task(*id)
@@ -62,7 +64,8 @@ pub(super) fn names(look: &Look<'_>, tasks: &[TaskId]) -> String {
     }
 }
 
-/// Tasks of other services that would have to give way for this kind; none where even that is not enough.
+/// Returns the tasks of other services that hold this resource kind, or `None` if releasing all of them would
+/// not be enough.
 pub(super) fn in_the_way(
     look: &Look<'_>,
     asked: &Asked<'_>,
@@ -80,7 +83,8 @@ pub(super) fn in_the_way(
     Some(holders)
 }
 
-/// How many are free of a kind of which a task asks for more; none where there are none, or where it wants certain ones.
+/// Returns the number of free units, as a smaller request that would fit. Returns `None` if none are free or
+/// the task requests specific units.
 pub(super) fn fewer(asked: &Asked<'_>, view: &NodeView, kind: &str) -> Option<u64> {
     let wish = asked.revision.template.generic.get(kind)?;
     let free = Shelf::of(view, kind, asked.old).free();
@@ -88,7 +92,7 @@ pub(super) fn fewer(asked: &Asked<'_>, view: &NodeView, kind: &str) -> Option<u6
     (some && free > 0).then_some(free)
 }
 
-/// What a node must have that would do.
+/// Returns the minimum generic resources that a node needs to satisfy the requests.
 pub(super) fn enough(wishes: &Wishes) -> Things {
     let portion = |quantity: &Quantity| match quantity {
         Quantity::Count(count) => Portion::Count(*count),
@@ -101,7 +105,7 @@ pub(super) fn enough(wishes: &Wishes) -> Things {
         .collect()
 }
 
-/// `2 gpu`, or `gpu GPU-1,GPU-2`.
+/// Formats an amount, such as `2 gpu` or `gpu GPU-1,GPU-2`.
 pub(super) fn one_kind(kind: &str, portion: &Portion) -> String {
     match portion {
         Portion::Count(count) => format!("{count} {kind}"),
@@ -109,7 +113,7 @@ pub(super) fn one_kind(kind: &str, portion: &Portion) -> String {
     }
 }
 
-/// What of its things a node has left: `1 of 2 gpu`.
+/// Formats the node's free amount of each kind, such as `1 of 2 gpu`.
 pub(super) fn left(view: &NodeView) -> Vec<String> {
     let kinds = view.things().into_iter().flatten();
     let left = |(kind, _): (&String, &Portion)| {

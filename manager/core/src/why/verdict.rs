@@ -1,5 +1,5 @@
-//! What each node says to a task that waits: everything that keeps it from there, with the numbers behind it.
-//! Asks the scheduler's own filters and ranks nothing but the answers.
+//! Per-node filter results for a pending task: every obstacle on each node, with the amounts involved. The
+//! obstacles come from the scheduler's own filters; this module only formats and sorts them.
 
 use std::sync::Arc;
 
@@ -19,39 +19,39 @@ use crate::scheduler::node_view::NodeView;
 use crate::scheduler::succession::{self, Succession};
 use crate::scheduler::{self, volumes};
 
-/// Nodes that one answer names at most.
+/// Maximum number of node results in an explanation.
 pub const VERDICTS_MAX: usize = 200;
 
-/// One node's.
+/// The result of running the scheduler's filters for one task on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// Which node.
+    /// The node's id.
     pub node: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// All that stands in the way; none: it could take the task.
+    /// All obstacles. Empty if the node can accept the task.
     pub obstacles: Vec<Obstacle>,
-    /// The amounts of which it has too little.
+    /// The resources of which the node has too little.
     pub shortfalls: Vec<Shortfall>,
-    /// The obstacles in words, those of amounts with their numbers.
+    /// One message per obstacle, including the amounts for a shortfall.
     pub words: Vec<String>,
 }
 
-/// What a task asks, and what its place depends on.
+/// A pending task and the inputs that determine its placement.
 #[derive(Debug)]
 pub(super) struct Asked<'a> {
     pub(super) task: &'a Task,
     pub(super) revision: &'a Arc<Revision>,
     pub(super) binding: Binding,
-    /// The task whose place it may take over.
+    /// The predecessor with a reservation that this task may reuse.
     pub(super) old: Option<TaskId>,
     succession: Succession,
-    /// Where its slot counts until it has a place.
+    /// The node of the running predecessor, where the slot counts for spreading until this task is placed.
     left: Option<NodeId>,
 }
 
 impl<'a> Asked<'a> {
-    /// None where the state lacks what the task is made of.
+    /// Returns `None` if the task's revision no longer exists.
     pub(super) fn of(look: &Look<'a>, task: &'a Task) -> Option<Self> {
         let revision = look.state.revision(task.plan.revision)?;
         let mut ids = IdSource::from_seed(0);
@@ -66,7 +66,7 @@ impl<'a> Asked<'a> {
         })
     }
 
-    /// How many tasks of the service have no node, this one included. A fix must place all of them.
+    /// Counts the service's tasks that have no node, including this one. A fix must place all of them.
     pub(super) fn pending(&self, look: &Look<'_>) -> u64 {
         let tasks = look.state.tasks_of_service(self.task.plan.service);
         let is_numbered = |task: &Task| matches!(task.plan.slot, SlotKey::Number(_));
@@ -80,7 +80,7 @@ impl<'a> Asked<'a> {
         self.request_for(look, &self.revision.template, None)
     }
 
-    /// The same for a task of another content, where one of the nodes has changed.
+    /// Builds the filter request for a modified template. `changed` overrides the view of one node.
     pub(super) fn request_for<'t>(
         &self,
         look: &Look<'_>,
@@ -96,7 +96,7 @@ impl<'a> Asked<'a> {
         request
     }
 
-    /// The nodes that may be asked: all, or the one that the slot is.
+    /// Returns the candidate nodes: all nodes, or only the slot's own node for a global service.
     pub(super) fn views<'l>(&self, look: &'l Look<'_>) -> impl Iterator<Item = &'l NodeView> + use<'l> {
         let only = match self.task.plan.slot {
             SlotKey::Node(node) => Some(node),
@@ -107,7 +107,7 @@ impl<'a> Asked<'a> {
             .filter(move |view| only.is_none_or(|only| view.id() == only))
     }
 
-    /// Of every node that may be asked, the nearest to fitting first.
+    /// Returns the results of all candidate nodes, fewest obstacles first.
     pub(super) fn verdicts(&self, look: &Look<'_>) -> Vec<Verdict> {
         let request = self.request(look);
         let mut all: Vec<Verdict> = self
@@ -118,13 +118,14 @@ impl<'a> Asked<'a> {
         all
     }
 
-    /// Of one node, where that may be asked.
+    /// Returns the result of one node, or `None` if it is not a candidate.
     pub(super) fn verdict(&self, look: &Look<'_>, node: NodeId) -> Option<Verdict> {
         let view = self.views(look).find(|view| view.id() == node)?;
         Some(Verdict::of(look, &self.request(look), self, view))
     }
 
-    /// The task after one real look of the scheduler: with its node, or with the reason why it has none.
+    /// Runs the scheduler on a scratch copy. Returns the task with its assigned node, or with the reason why
+    /// it has none.
     pub(super) fn placed(&self, look: &Look<'_>) -> Option<Task> {
         let mut ids = IdSource::from_seed(0);
         let mut draft = Draft::new(look.state, &mut ids, look.now);
@@ -134,7 +135,7 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// The node as it is after a change, where it is the one that changed.
+/// Returns `changed` if it is the same node as `view`, and `view` otherwise.
 fn newer<'v>(view: &'v NodeView, changed: Option<&'v NodeView>) -> &'v NodeView {
     changed
         .filter(|changed| changed.id() == view.id())
@@ -161,7 +162,7 @@ impl Verdict {
     }
 }
 
-/// The amounts of which a node has too little.
+/// Returns the resources of which a node has too little for the request.
 pub(super) fn shortfalls(request: &Request<'_>, view: &NodeView, old: Option<TaskId>) -> Vec<Shortfall> {
     if view.node.status.description.is_none() {
         return Vec::new();
@@ -171,7 +172,7 @@ pub(super) fn shortfalls(request: &Request<'_>, view: &NodeView, old: Option<Tas
     let short = |what: &Amount| what.of(&missing) > 0;
     let of = |what: Amount| Shortfall {
         what,
-        // The place that is taken over may hold more than what is asked for.
+        // A reused reservation may be larger than the request.
         needs: what.of(&request.demand.resources).max(what.of(&held)),
         free: what.of(&free),
         has: what.of(&has),
@@ -225,7 +226,7 @@ fn say(look: &Look<'_>, node: &Node, obstacle: &Obstacle, shortfalls: &[Shortfal
     }
 }
 
-/// The node label that a constraint tests, and its value on this node.
+/// Returns the node label that a constraint tests, and its value on this node.
 fn actual_label<'n>(node: &'n Node, constraint: &str) -> Option<(&'n String, &'n String)> {
     let parsed = shoal_proto::constraint::parse(constraint).ok()?;
     let (name, ..) = parsed.node_label()?;

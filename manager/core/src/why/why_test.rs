@@ -48,7 +48,7 @@ fn port(number: u16) -> HostPort {
     }
 }
 
-/// A node that holds a task of another service with so much memory.
+/// Adds a node on which another service reserves `gib` GiB of memory.
 fn filled(fixture: &mut Fixture, gib: u64) -> NodeId {
     let node = fixture.node();
     let other = service(fixture, &format!("other{gib}-{node}"), |template| {
@@ -245,7 +245,8 @@ fn a_change_after_which_the_zones_would_be_too_uneven_is_not_suggested() {
     fixture.task(web, 2, Some(nodes[0]), TaskState::Running);
     let task = waiting(&mut fixture, web);
     let said = why_task(&fixture, task);
-    // Without the constraint alone zone c would count, and a second task in zone a would be one too many.
+    // Removing only the constraint would make zone c eligible, and a second task in zone a would then exceed
+    // `max_skew`.
     assert_eq!(
         said.fixes[0].words,
         "service web: remove the constraint node.role==manager, and free on node n3: host port 80, which proxy.1 has"
@@ -392,7 +393,7 @@ fn data_on_a_lost_node_is_waited_for_and_no_other_node_is_suggested() {
     assert_eq!(node.matters[0].reason, "waits, and cannot come here: paused");
 }
 
-/// A service whose task was lost with its node and made anew.
+/// Creates a service with a task that was replaced after its node went down.
 fn lost_and_replaced(fixture: &mut Fixture) -> (ServiceId, TaskId) {
     let (gone, other) = (fixture.node(), fixture.node());
     let web = service(fixture, "web", |template| {
@@ -434,7 +435,7 @@ fn the_chain_of_causes_leads_from_the_revision_over_the_lost_node_to_the_task() 
     let chain: Vec<&str> = said.causes.iter().map(|cause| cause.what.as_str()).collect();
     assert_eq!(chain.len(), 4, "{chain:?}");
     let has = |at: usize, words: &str| assert!(chain[at].contains(words), "{chain:?}");
-    // Of one moment: the revision and its first task.
+    // The revision and its first task have the same timestamp, so their order is unspecified.
     assert!(
         chain[..2]
             .iter()
@@ -607,7 +608,7 @@ fn needs(template: &mut TaskTemplate, what: &str) {
     template.generic.insert(kind, Wish::of(quantity));
 }
 
-/// A node with two cards, so many of which `train.1` has.
+/// Creates a node with two GPUs, of which `train.1` holds those in `held`.
 fn with_cards(held: &str) -> Fixture {
     let mut fixture = Fixture::new();
     let node = fixture.node();

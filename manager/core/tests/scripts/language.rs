@@ -1,4 +1,4 @@
-//! The words of the scripts, one line at a time.
+//! The interpreter for golden scripts. Executes one command line at a time against a test cluster.
 
 use std::collections::BTreeMap;
 
@@ -39,24 +39,24 @@ impl Story {
         Self { world: World::new(1) }
     }
 
-    /// The same, where another manager takes over before the leader's look of that number.
+    /// Creates a scenario in which the leader changes just before the given reconcile pass.
     pub(crate) fn cut_at(look: usize, patience: Patience) -> Self {
         let mut story = Self::new();
         story.world.cut_at = Some((look, patience));
         story
     }
 
-    /// The looks so far at which the leader found something new or decided something.
+    /// Returns the reconcile passes so far that saw a new state or proposed changes.
     pub(crate) fn steps(&self) -> &[usize] {
         &self.world.steps
     }
 
-    /// How things stand: each service with its rollout, and each slot with its tasks.
+    /// Summarizes the state: each service with its rollout, and each slot with its tasks.
     pub(crate) fn outcome(&self) -> Vec<String> {
         tell::outcome(&self.world)
     }
 
-    /// Does what the line says; what was decided meanwhile.
+    /// Executes one line and returns its output.
     pub(crate) fn play(&mut self, line: &str) -> Vec<String> {
         self.world.told.clear();
         let line = self.with_ids(line);
@@ -69,7 +69,7 @@ impl Story {
         std::mem::take(&mut self.world.told)
     }
 
-    /// `id(n1)` stands for the id of a node, which no script can know.
+    /// Replaces `id(n1)` with the node's id, which a script cannot know in advance.
     fn with_ids(&self, line: &str) -> String {
         let mut line = line.to_owned();
         for (id, name) in &self.world.nodes {
@@ -244,7 +244,7 @@ impl Story {
             .operator(|request| revise::create(request, written(name, rest), None));
     }
 
-    /// `deploy shop db image=db:1 + web replicas=2`
+    /// Handles `deploy shop db image=db:1 + web replicas=2`.
     fn deploy(&mut self, name: &str, rest: &[&str]) {
         let services = rest
             .split(|word| *word == "+")
@@ -285,7 +285,8 @@ impl Story {
             .operator(|request| revise::update(request, service.id, spec));
     }
 
-    /// `restore db volume=data node=n3`: what is written when a backup came to a node.
+    /// Handles `restore db volume=data node=n3`. Writes the volume record that restoring a backup to a node
+    /// produces.
     fn restore(&mut self, service: &str, rest: &[&str]) {
         let settings = settings(rest);
         let value = |wanted: &str| {
@@ -382,7 +383,7 @@ impl Story {
         self.world.end_task(&task, state, fault, reason);
     }
 
-    /// What runs where: one line per node.
+    /// Prints the service's non-terminal tasks, one line per node.
     fn show(&mut self, name: &str) {
         let id = self.id(name);
         let mut lines: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -587,7 +588,7 @@ fn template(template: &mut TaskTemplate, key: &str, value: &str) -> bool {
     true
 }
 
-/// `80`, `53/udp`, or `10.0.0.1:80`.
+/// Parses `80`, `53/udp` or `10.0.0.1:80`.
 fn host_port(text: &str) -> HostPort {
     let (rest, protocol) = match text.strip_suffix("/udp") {
         Some(rest) => (rest, Protocol::Udp),
@@ -628,7 +629,7 @@ fn duration_ms(text: &str) -> u64 {
     }
 }
 
-/// A service as a line asks for it.
+/// Builds a service spec from the `key=value` arguments of a line.
 fn written(name: &str, rest: &[&str]) -> ServiceSpec {
     let mut spec = ServiceSpec {
         name: name.to_owned(),

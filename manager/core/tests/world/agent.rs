@@ -1,4 +1,4 @@
-//! Agents that carry out at once what they are told, and fail where a test wants them to.
+//! Simulated agents. They execute their assignments immediately, unless a test injects a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,36 +11,36 @@ use shoal_proto::time::Timestamp;
 
 use super::World;
 
-/// What containers of an image do.
+/// The simulated behavior of an image's containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Habit {
     /// The image cannot be pulled.
     NoPull,
-    /// It ends as soon as it starts.
+    /// The container fails as soon as it starts.
     Crash,
-    /// It runs so long, then fails.
+    /// The container fails after this many milliseconds.
     FailAfter(u64),
-    /// It runs so long, then ends well.
+    /// The container exits 0 after this many milliseconds.
     CompleteAfter(u64),
-    /// It is never prepared.
+    /// The pull never finishes.
     SlowPull,
-    /// It does not stop.
+    /// The container ignores requests to stop.
     NeverStops,
 }
 
-/// One node's agent.
+/// The simulated agent of one node.
 #[derive(Debug)]
 pub(crate) struct Agent {
     pub(crate) id: NodeId,
     pub(crate) session: SessionId,
     pub(crate) epoch: u64,
-    /// Whether managers hear it.
+    /// Whether the agent can reach the managers.
     pub(crate) alive: bool,
-    /// Carries out nothing new from this index on; none while it keeps up.
+    /// The log index at which the agent's acknowledgements are frozen. `None` while it keeps up.
     pub(crate) lags_since: Option<u64>,
-    /// Containers that run.
+    /// The tasks with a running container.
     pub(crate) containers: BTreeSet<TaskId>,
-    /// When containers of some habits end.
+    /// The exit times of containers that run for a fixed duration.
     ends: BTreeMap<TaskId, Timestamp>,
 }
 
@@ -75,7 +75,7 @@ impl World {
         }
     }
 
-    /// Every agent takes one step with each of its tasks; whether anything happened.
+    /// Advances each task of each live agent by one state. Returns whether any status was reported.
     pub(crate) fn work(&mut self) -> bool {
         let mut reports = Vec::new();
         let ids: Vec<NodeId> = self.agents.keys().copied().collect();
@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    /// Ends a task that runs, as its agent would report it.
+    /// Ends a running task with a status report from its agent.
     pub(crate) fn end_task(&mut self, task: &Task, state: TaskState, fault: Fault, reason: Option<Reason>) {
         let node = task.plan.node.expect("a task with a node");
         let agent = self.agents.get_mut(&node).expect("an agent");
@@ -203,13 +203,13 @@ impl World {
         self.apply(vec![report(node, epoch, task.id, status)]);
     }
 
-    /// Nobody hears the node any more; its containers go on.
+    /// Disconnects a node. Its containers keep running.
     pub(crate) fn lose(&mut self, name: &str) {
         let id = self.node_named(name).id;
         self.agents.get_mut(&id).expect("an agent").alive = false;
     }
 
-    /// The node speaks again, with what still runs there.
+    /// Reconnects a node with a new epoch. After a reboot, its containers are reported as failed.
     pub(crate) fn bring_back(&mut self, name: &str, rebooted: Rebooted) {
         let node = self.node_named(name);
         let epoch = node.status.epoch + 1;
@@ -237,7 +237,7 @@ impl World {
     }
 }
 
-/// Whether a host comes back with its containers.
+/// Whether a reconnecting host has rebooted and lost its containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rebooted {
     Yes,

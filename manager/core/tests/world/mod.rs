@@ -1,5 +1,8 @@
-//! A small cluster for tests: a state, a leader, and agents that do what they are told at once unless told
-//! otherwise. Time moves only when a test says so. Every applied entry is checked against all invariants.
+//! A deterministic in-memory cluster for tests: one state, one leader and simulated agents.
+//!
+//! The leader's groups are applied directly, without Raft, and time advances only when the test advances it.
+//! All invariants are checked after every applied entry. Tests can inject node failures, leader changes and
+//! write conflicts.
 #![allow(dead_code, reason = "each test program uses its part")]
 
 pub(crate) mod agent;
@@ -28,22 +31,22 @@ use shoal_proto::time::Timestamp;
 
 use agent::{Agent, Habit};
 
-/// Steps without an end mean that two parts undo each other's work.
+/// Step limit for settling. Exceeding it means that two components keep undoing each other's changes.
 const STEPS_MAX: usize = 400;
 
-/// Looks at a state.
+/// A callback that inspects the state.
 pub(crate) type Watcher = Box<dyn FnMut(&State)>;
 
-/// How long a new leader waits for silent nodes and slow tasks.
+/// How a new leader times out unresponsive nodes and slow tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// From its own beginning, as a real one does.
+    /// Timeouts restart at the election, as in production.
     Anew,
-    /// No longer than the old one would have.
+    /// Timeouts continue from the previous leader.
     AsBefore,
 }
 
-/// A cluster.
+/// The simulated cluster.
 pub(crate) struct World {
     pub(crate) state: State,
     pub(crate) seen: Seen,
@@ -52,27 +55,27 @@ pub(crate) struct World {
     pub(crate) now: Timestamp,
     pub(crate) began: Timestamp,
     pub(crate) agents: BTreeMap<NodeId, Agent>,
-    /// What containers of an image do.
+    /// Container behavior by image name.
     pub(crate) habits: BTreeMap<String, Habit>,
-    /// Short names of tasks in the order of their making.
+    /// Short task names, numbered per slot in order of creation.
     pub(crate) names: BTreeMap<TaskId, String>,
-    /// How many tasks each slot had.
+    /// The number of tasks created in each slot.
     pub(crate) made: BTreeMap<String, usize>,
-    /// Hostnames, also of nodes that are gone.
+    /// Hostnames, including those of removed nodes.
     pub(crate) nodes: BTreeMap<NodeId, String>,
-    /// What was decided since the last look.
+    /// The event log since it was last cleared.
     pub(crate) told: Vec<String>,
-    /// Looked at after every applied entry.
+    /// Called after every applied entry.
     pub(crate) watcher: Option<Watcher>,
-    /// Every so manieth group of a step meets a conflict; zero for none.
+    /// Drops every nth group that the leader proposes, to simulate a conflict. Zero disables this.
     pub(crate) contention: usize,
-    /// Looks of the leader so far.
+    /// The number of reconcile passes so far.
     pub(crate) looks: usize,
-    /// Those of them that found something new or decided something: the steps of a story.
+    /// The passes that saw a new state or proposed changes.
     pub(crate) steps: Vec<usize>,
-    /// Before which look another manager takes over.
+    /// The pass before which the leader changes.
     pub(crate) cut_at: Option<(usize, Patience)>,
-    /// Index of the state at the last look.
+    /// The state's index at the last pass.
     looked_at: u64,
     decided: usize,
     wake_at: Option<Timestamp>,
@@ -112,7 +115,7 @@ impl World {
         world
     }
 
-    /// Applies groups as one entry and checks every invariant.
+    /// Applies the groups as one log entry and checks all invariants.
     pub(crate) fn apply(&mut self, groups: Vec<Group>) {
         self.apply_for(Cause::default(), groups);
     }
@@ -147,12 +150,12 @@ impl World {
         }
     }
 
-    /// What was told so far.
+    /// Returns the event log as text.
     pub(crate) fn story(&self) -> String {
         self.told.join("\n")
     }
 
-    /// One look of the leader; whether it changed anything.
+    /// Runs one reconcile pass. Returns whether it proposed any change.
     pub(crate) fn step(&mut self) -> bool {
         self.looks += 1;
         if let Some((_, patience)) = self.cut_at.filter(|(look, _)| *look == self.looks) {
@@ -196,7 +199,7 @@ impl World {
         any
     }
 
-    /// What was chosen is judged as if nothing of it met a conflict.
+    /// Checks the leader's placement choices as if no group were rejected.
     fn check_choice(&self, groups: &[Group]) {
         let mut after = self.state.clone();
         let proposal = Proposal::new(self.now, Cause::default(), groups.to_vec());
@@ -209,8 +212,8 @@ impl World {
         assert!(broken.is_empty(), "{}\n{}", join(&broken), self.story());
     }
 
-    /// Without those groups that are to meet a conflict: nothing of them is applied, and whatever stood on them meets
-    /// one, too.
+    /// Drops the groups that are chosen to conflict. Groups that depend on them then fail with a real
+    /// conflict.
     fn contended(&mut self, mut groups: Vec<Group>) -> Vec<Group> {
         if self.contention > 0 {
             groups.retain(|_| {
@@ -221,7 +224,7 @@ impl World {
         groups
     }
 
-    /// Lets leader and agents work until nothing happens at this moment.
+    /// Runs the leader and the agents until both are idle, without advancing time.
     pub(crate) fn settle(&mut self) {
         for _ in 0..STEPS_MAX {
             let decided = self.step();
@@ -233,7 +236,7 @@ impl World {
         panic!("no end after {STEPS_MAX} steps:\n{}", self.story());
     }
 
-    /// Moves time, stopping wherever the leader asked to look.
+    /// Advances time by `ms`, and settles the cluster at every wake-up on the way.
     pub(crate) fn advance(&mut self, ms: u64) {
         let end = self.now + ms;
         self.settle();
@@ -243,7 +246,7 @@ impl World {
         }
     }
 
-    /// Moves time to where something could happen next, at most to `end`.
+    /// Advances time to the next possible event, but not past `end`.
     pub(crate) fn pass_time(&mut self, end: Timestamp) {
         let agents = self
             .agents
@@ -251,11 +254,11 @@ impl World {
             .filter_map(|agent| agent.wakes_at(self.now))
             .min();
         let next = [self.wake_at, agents].into_iter().flatten().min().unwrap_or(end);
-        // Heartbeats come every two seconds.
+        // Agents send a heartbeat every two seconds.
         self.now = next.min(self.now + 2_000).min(end).max(self.now + 1);
     }
 
-    /// Another manager leads: it knows nothing but the state.
+    /// Replaces the leader with a new one that has only the replicated state.
     pub(crate) fn change_leader(&mut self) {
         self.leaders += 1;
         self.leader = Leader::new(IdSource::from_seed(self.leaders << 32));
@@ -267,7 +270,7 @@ impl World {
     }
 
     pub(crate) fn add_node(&mut self, name: &str, resources: Resources) -> NodeId {
-        // Ids of one moment have no order; a story reads better with one.
+        // Ids with the same timestamp sort randomly. Advance the clock to keep nodes in creation order.
         self.now = self.now + 1;
         let id = self.ids.node(self.now);
         let description = NodeDescription {
@@ -339,7 +342,7 @@ impl World {
         )
     }
 
-    /// Does what an operator asks for and says what is refused.
+    /// Plans and applies an operator request. Logs the error and returns `None` if it is rejected.
     pub(crate) fn operator<E: std::fmt::Display>(
         &mut self,
         ask: impl FnOnce(&mut Request<'_>) -> Result<Planned, E>,
@@ -372,7 +375,7 @@ impl World {
         }
     }
 
-    /// Tasks of a service that run, by node.
+    /// Returns the running tasks of a service.
     pub(crate) fn running(&self, service: ServiceId) -> Vec<Task> {
         let tasks = self.state.tasks_of_service(service);
         let running = tasks.filter(|task| task.status.state == shoal_proto::task::TaskState::Running);
@@ -384,7 +387,7 @@ fn join<T: std::fmt::Display>(all: &[T]) -> String {
     all.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
 
-/// What a node lends: `gpu=a,b,licence=2`, or nothing.
+/// Parses a node's generic resources, such as `gpu=a,b,licence=2`. The text may be empty.
 pub(crate) fn lent(text: &str) -> Things {
     let read = |text| generic::parse(text).expect("things such as gpu=a,b");
     Some(text)
@@ -393,7 +396,7 @@ pub(crate) fn lent(text: &str) -> Things {
         .unwrap_or_default()
 }
 
-/// What a task asks for of one kind: `gpu=1`, or nothing.
+/// Parses a task's request for one generic resource kind, such as `gpu=1`. The text may be empty.
 pub(crate) fn needs(text: &str) -> Wishes {
     let read = |text| generic::wish(text).expect("a wish such as gpu=1");
     let wish = Some(text).filter(|text| !text.is_empty()).map(read);

@@ -1,4 +1,4 @@
-//! Networks of the small cluster: made as the API makes them, and told in short words.
+//! Network helpers for the test cluster.
 
 use shoal_core::allocator::{address, subnet};
 use shoal_core::state::Group;
@@ -9,9 +9,9 @@ use shoal_proto::service::{IngressPort, NetworkTarget, NetworkUse, Protocol};
 use super::World;
 
 impl World {
-    /// A network with this subnet, or the next free one where that is empty.
+    /// Creates a network as the API does. An empty `subnet` selects the next free one.
     pub(crate) fn add_network(&mut self, name: &str, subnet: &str) -> NetworkId {
-        // Ids of one moment have no order.
+        // Ids with the same timestamp sort randomly, so advance the clock.
         self.now = self.now + 1;
         let id = self.ids.network(self.now);
         let spec = NetworkSpec {
@@ -29,7 +29,7 @@ impl World {
         id
     }
 
-    /// Who has what of a network: `10.1.0.0/24: 3 of 127 used; n1 10.1.0.128`.
+    /// Describes a network's address usage and gateways, such as `10.1.0.0/24: 3 of 127 used; n1 10.1.0.128`.
     pub(crate) fn network_in_words(&self, name: &str) -> String {
         let network = self.state.network_named(name).expect("a network");
         let usage = address::usage(&self.state, network).expect("a network with addresses");
@@ -48,7 +48,7 @@ impl World {
     }
 }
 
-/// A network by its name, as a service asks for it.
+/// Returns a service's attachment to the named network.
 pub(crate) fn on(name: &str) -> NetworkUse {
     NetworkUse {
         network: NetworkTarget::Named(name.to_owned()),
@@ -57,7 +57,7 @@ pub(crate) fn on(name: &str) -> NetworkUse {
     }
 }
 
-/// A port that every node answers on, the same in the container.
+/// Returns a TCP ingress port with the same published and container port.
 pub(crate) fn published(port: &str) -> IngressPort {
     let port = port.parse().expect("a port");
     IngressPort {

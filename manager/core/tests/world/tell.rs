@@ -1,5 +1,5 @@
-//! Tells what an entry changed, in short words: what the leader decided and how things ended. What agents do as
-//! they are told is left out.
+//! The event log of the test cluster, which is the output of the golden scripts. It records the leader's
+//! decisions and how tasks ended, and omits the agents' routine progress.
 
 use shoal_core::state::State;
 use shoal_proto::generic;
@@ -25,7 +25,7 @@ pub(crate) fn tell(world: &mut World, before: &State) {
             say(world, format!("{} is {}", is.name(), is.status.state));
         }
     }
-    // Ids of one moment have no order; a story reads better by slots.
+    // Ids with the same timestamp sort randomly, so order the output by slot.
     let mut tasks: Vec<_> = state.tasks_since(before).collect();
     tasks.sort_by_key(|(was, is)| {
         was.or(*is)
@@ -146,7 +146,7 @@ fn changed(world: &mut World, state: &State, was: &Task, is: &Task) {
     }
 }
 
-/// ` with gpu=a`; nothing for most tasks.
+/// Formats a task's generic resources as ` with gpu=a`. Empty if it has none.
 fn given(task: &Task) -> String {
     match task.plan.given.is_empty() {
         true => String::new(),
@@ -237,13 +237,13 @@ fn service(world: &mut World, state: &State, was: &Service, is: &Service) {
     }
 }
 
-/// A reason with names instead of ids.
+/// Formats a reason with names instead of ids.
 fn short(world: &World, reason: &Reason) -> String {
     let mut words = reason.to_string();
     for (id, name) in &world.nodes {
         words = words.replace(&format!("node {id}"), name);
     }
-    // Ids begin with the time, and the time of a story with a zero.
+    // Ids start with a timestamp, which has a leading zero in these tests.
     if words.contains("task 0") {
         for (id, name) in &world.names {
             words = words.replace(&format!("task {id}"), name);
@@ -262,7 +262,7 @@ fn node_name(state: &State, id: NodeId) -> String {
         .map_or_else(|| "a removed node".to_owned(), |node| node.name().into_owned())
 }
 
-/// How things stand, in words that do not depend on when it came to that: no times and no ids.
+/// Summarizes the state without times or ids, so that runs with different timing can be compared.
 pub(crate) fn outcome(world: &World) -> Vec<String> {
     let state = &world.state;
     let number = |id| state.revision(id).map_or(0, |revision| revision.number);
@@ -276,7 +276,7 @@ pub(crate) fn outcome(world: &World) -> Vec<String> {
             service.name,
             number(service.revision)
         ));
-        // What has ended is forgotten at the next look, whenever that is.
+        // Skip terminal tasks, because the time at which they are pruned varies.
         let open = |task: &&std::sync::Arc<Task>| !task.status.state.is_terminal();
         for task in state.tasks_of_service(service.id).filter(open) {
             let (slot, node) = (
