@@ -77,7 +77,7 @@ pub struct Agent {
     progress: watch::Sender<Progress>,
     words: mpsc::UnboundedReceiver<Word>,
     news: mpsc::UnboundedReceiver<News>,
-    saver: watch::Sender<Saved>,
+    saver: watch::Sender<Arc<Saved>>,
 }
 
 /// Whether the container cache is in sync with the Engine. The loop does not act on a partial cache.
@@ -146,7 +146,7 @@ impl Agent {
             progress,
             words,
             news,
-            saver: watch::Sender::new(saved),
+            saver: watch::Sender::new(Arc::new(saved)),
         };
         (agent, handle)
     }
@@ -169,9 +169,11 @@ impl Agent {
                 Some(sight) = sights.recv() => Input::Sight(sight),
                 () = self.network.changed() => Input::Time,
                 () = tokio::time::sleep(wake) => Input::Time,
-                else => break,
             };
             self.take(input);
+            // Tokio runs a woken task next. Yielding lets the other ready jobs report first, so that a burst of
+            // events gets one pass over all tasks rather than one pass each.
+            tokio::task::yield_now().await;
             for _ in 0..BATCH_MAX {
                 let more = self.words.try_recv().map(Input::Word);
                 let more = more.or_else(|_| self.news.try_recv().map(Input::News));
@@ -424,14 +426,14 @@ impl Agent {
     fn save(&self) {
         self.saver.send_if_modified(|saved| {
             let same = saved.epoch == self.epoch
-                && saved.assignments == self.local.assignments
-                && saved.records == self.local.records;
+                && saved.records == self.local.records
+                && saved.assignments == self.local.assignments;
             if !same {
-                *saved = Saved {
+                *saved = Arc::new(Saved {
                     assignments: self.local.assignments.clone(),
                     records: self.local.records.clone(),
                     epoch: self.epoch,
-                };
+                });
             }
             !same
         });
@@ -440,7 +442,7 @@ impl Agent {
 
 /// Writes the state to disk on a blocking thread after each change. If changes outpace the disk, only the
 /// latest is written.
-async fn save(store: Store, mut states: watch::Receiver<Saved>) {
+async fn save(store: Store, mut states: watch::Receiver<Arc<Saved>>) {
     loop {
         let ended = states.changed().await.is_err();
         let saved = states.borrow_and_update().clone();

@@ -93,9 +93,10 @@ impl Reporter {
             self.engine_changed = false;
             return Some(Report::Engine(word));
         }
-        let batch: Vec<_> = self.changed.iter().take(BATCH_MAX).copied().collect();
+        let batch: Vec<_> = std::iter::from_fn(|| self.changed.pop_first())
+            .take(BATCH_MAX)
+            .collect();
         if !batch.is_empty() {
-            self.changed.retain(|task| !batch.contains(task));
             let full = batch
                 .into_iter()
                 .filter_map(|task| Some((task, self.newest.get(&task)?.clone())));

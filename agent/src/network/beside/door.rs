@@ -23,10 +23,7 @@ const LOCK_S: &str = "5";
 pub(super) enum DoorError {
     /// The program could not be run.
     #[error("cannot run {program}: {source}")]
-    Missing {
-        program: String,
-        source: io::Error,
-    },
+    Missing { program: String, source: io::Error },
     /// The program exited with an error.
     #[error("{program} failed: {words}")]
     Refused {
@@ -36,9 +33,7 @@ pub(super) enum DoorError {
     },
     /// The program timed out.
     #[error("{program} took longer than {LIMIT_MS} ms")]
-    Slow {
-        program: String,
-    },
+    Slow { program: String },
     /// The output of `nft -j` is not valid JSON.
     #[error("what nft says is no JSON: {0}")]
     Listing(#[from] serde_json::Error),

@@ -11,7 +11,7 @@ use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
 
 use super::raw::{HEADERS, RawMessage, attribute, messages, write};
-use super::{Ended, Led};
+use super::{Ended, Led, sysctl};
 use crate::network::ours::upgraded_mark;
 use crate::network::side::{Block, Family};
 
@@ -53,6 +53,8 @@ const OVER: u8 = 7;
 /// Maximum number of addresses to dump one at a time with a kernel-side filter. Every dump walks the whole
 /// table.
 const PICKED_MAX: usize = 4;
+/// Up to this many entries, one unfiltered dump costs less than a second walk over all hash buckets.
+const SMALL_TABLE: u64 = 2_000;
 /// `CTA_FILTER`, followed by its nested attribute and flag that match on the source of the reply tuple.
 const FILTER: u16 = 25;
 const FILTER_BY_REPLY: u16 = 2;
@@ -122,7 +124,7 @@ fn open() -> io::Result<Socket> {
 /// every entry.
 fn each(to: &BTreeSet<IpAddr>, mut see: impl FnMut(&Tracked) -> io::Result<()>) -> io::Result<()> {
     let socket = open()?;
-    if to.len() > PICKED_MAX {
+    if to.len() > PICKED_MAX || (to.len() > 1 && is_table_small()) {
         socket.send(&request((GET, ANY), DUMP, &[]), 0)?;
         return list(&socket, see);
     }
@@ -138,6 +140,13 @@ fn each(to: &BTreeSet<IpAddr>, mut see: impl FnMut(&Tracked) -> io::Result<()>) 
         list(&socket, &mut see)?;
     }
     Ok(())
+}
+
+fn is_table_small() -> bool {
+    let entries = sysctl::value("net/netfilter/nf_conntrack_count");
+    entries
+        .and_then(|text| text.parse::<u64>().ok())
+        .is_some_and(|entries| entries <= SMALL_TABLE)
 }
 
 fn list(socket: &Socket, mut see: impl FnMut(&Tracked) -> io::Result<()>) -> io::Result<()> {

@@ -102,6 +102,15 @@ impl Kernel for FakeKernel {
         Ok(())
     }
 
+    async fn apply_rulesets(&self, ops: &[Op]) -> Result<(), KernelError> {
+        let before = self.found().rulesets.clone();
+        for op in ops {
+            let applied = self.apply(op).await;
+            applied.inspect_err(|_| self.found().rulesets.clone_from(&before))?;
+        }
+        Ok(())
+    }
+
     async fn end_connections(&self, ended: &Ended) -> Result<usize, KernelError> {
         lock(&self.ended).push(ended.clone());
         Ok(ended.aside.len() + ended.gone.len())

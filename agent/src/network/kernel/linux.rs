@@ -354,10 +354,14 @@ impl Kernel for Linux {
         Ok(sights)
     }
 
+    async fn apply_rulesets(&self, ops: &[Op]) -> Result<(), KernelError> {
+        nft::apply(ops, &self.runs).await
+    }
+
     async fn apply(&self, op: &Op) -> Result<(), KernelError> {
         match op {
             Op::SetSysctl(path, value) => sysctl::write(path, value),
-            Op::Ruleset(family, changes) => nft::apply(*family, changes, &self.runs).await,
+            Op::Ruleset(..) => self.apply_rulesets(std::slice::from_ref(op)).await,
             Op::AddRule(rule) => {
                 let message = Message::NewRule(messages::rule(rule));
                 let flags = NLM_F_CREATE | NLM_F_EXCL;

@@ -193,6 +193,12 @@ pub trait Kernel: Send + Sync {
     /// Fails if the kernel rejects the operation, in which case the state is unchanged.
     async fn apply(&self, op: &Op) -> Result<(), KernelError>;
 
+    /// Applies several `Op::Ruleset` operations in one transaction, which saves an `nft` process for each.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects any of them.
+    async fn apply_rulesets(&self, ops: &[Op]) -> Result<(), KernelError>;
+
     /// Deletes the matching conntrack entries and returns their number.
     ///
     /// # Errors
@@ -222,6 +228,10 @@ pub trait Kernel: Send + Sync {
 pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [Op]) -> Vec<(&'a Op, KernelError)> {
     let mut failed = Vec::new();
     for steps in ops.chunk_by(are_apart).flat_map(|alike| alike.chunks(AT_ONCE)) {
+        // After a failure each table is tried alone, so that a broken IP family cannot block the other.
+        if matches!(steps, [Op::Ruleset(..), _, ..]) && kernel.apply_rulesets(steps).await.is_ok() {
+            continue;
+        }
         let asked: Vec<_> = steps.iter().map(|op| kernel.apply(op)).collect();
         let answers = join_all(asked).await;
         let refused = steps
@@ -236,6 +246,9 @@ pub async fn apply_all<'a>(kernel: &dyn Kernel, ops: &'a [Op]) -> Vec<(&'a Op, K
 /// Returns whether two consecutive operations may run concurrently. There can be thousands of routes and
 /// proxy entries.
 fn are_apart(one: &Op, next: &Op) -> bool {
+    if let (Op::Ruleset(family, _), Op::Ruleset(other, _)) = (one, next) {
+        return family != other;
+    }
     matches!(
         (one, next),
         (Op::AddRoute(_), Op::AddRoute(_))
@@ -243,4 +256,22 @@ fn are_apart(one: &Op, next: &Op) -> bool {
             | (Op::AddProxy(_), Op::AddProxy(_))
             | (Op::RemoveProxy(_), Op::RemoveProxy(_))
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::fake::FakeKernel;
+    use super::{Op, apply_all};
+    use crate::network::side::Family;
+    use crate::network::table::Change;
+
+    #[tokio::test]
+    async fn a_rejected_table_does_not_block_the_other_family() {
+        let kernel = FakeKernel::default();
+        kernel.refuse(&["Ruleset(V6"]);
+        let ops = [Family::V4, Family::V6].map(|family| Op::Ruleset(family, vec![Change::AddTable]));
+        let failed = apply_all(&kernel, &ops).await;
+        assert!(failed.iter().map(|(op, _)| *op).eq([&ops[1]]));
+        assert!(kernel.found().rulesets.keys().eq([&Family::V4]));
+    }
 }

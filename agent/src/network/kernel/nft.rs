@@ -12,7 +12,7 @@ use tokio::process::Command;
 use super::KernelError;
 use super::tables::OwnRuns;
 use crate::network::features::Feature;
-use crate::network::model::Memory;
+use crate::network::model::{Memory, Op};
 use crate::network::ours::{BRIEF, TABLE};
 use crate::network::side::Family;
 use crate::network::table::{Change, FoundRuleset, kind_text, script};
@@ -20,9 +20,13 @@ use crate::network::table::{Change, FoundRuleset, kind_text, script};
 /// Timeout for one run of `nft`.
 const LIMIT_MS: u64 = 30_000;
 
-/// Applies the changes in one atomic transaction.
-pub(super) async fn apply(family: Family, changes: &[Change], runs: &OwnRuns) -> Result<(), KernelError> {
-    let out = run(&["-f", "-"], &script(family, changes), runs).await?;
+/// Applies the changes of all `Op::Ruleset` operations in one atomic transaction.
+pub(super) async fn apply(ops: &[Op], runs: &OwnRuns) -> Result<(), KernelError> {
+    let scripts = ops.iter().filter_map(|op| match op {
+        Op::Ruleset(family, changes) => Some(script(*family, changes)),
+        _ => None,
+    });
+    let out = run(&["-f", "-"], &scripts.collect::<Vec<_>>().join("\n"), runs).await?;
     if out.status.success() {
         return Ok(());
     }
