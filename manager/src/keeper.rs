@@ -5,6 +5,7 @@
 //! The loop is level-triggered: each pass derives its work from the state, so a new leader continues where
 //! the old one stopped.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use shoal_core::scheduler::volumes::needed_on;
 use shoal_core::stack::outcome::follow;
 use shoal_core::state::{Change, Group, Guard, ObjectKey, Proposal, State};
 use shoal_proto::cluster::{Cluster, REMOVED_NODES_MAX};
+use shoal_proto::id::NodeId;
 use shoal_proto::node::{Node, Role};
 use shoal_proto::object::Cause;
 use shoal_proto::time::Timestamp;
@@ -80,8 +82,12 @@ async fn look(leader: &LeaderHandle, raft: &RaftHandle, state: &State) -> Result
     let mut failed = Vec::new();
     // An interrupted join can leave a Raft member that its node object does not record.
     let members = raft.members();
+    let members = members.voters.iter().chain(&members.learners);
+    let raft_ids: BTreeMap<NodeId, u64> = members
+        .filter_map(|member| Some((member.node.parse().ok()?, member.raft_id)))
+        .collect();
     for node in state.nodes() {
-        let member = members.of_node(&node.id.text()).map(|member| member.raft_id);
+        let member = raft_ids.get(&node.id).copied();
         failed.extend(look_at_node(leader, raft, state, node, member).await.err());
     }
     if !state.is_paused() {

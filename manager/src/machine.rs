@@ -104,20 +104,35 @@ impl StateMachine {
 
 impl Machine for StateMachine {
     fn apply(&self, index: u64, entry: &[u8]) -> Result<Vec<u8>, MachineError> {
-        let proposal = Proposal::from_bytes(entry).map_err(|error| MachineError(with_causes(&error)))?;
+        Ok(self.apply_batch(&[(index, entry)])?.remove(0))
+    }
+
+    /// Publishes one state for the whole batch. Each published state costs a copy of the changed tree paths,
+    /// and wakes every subscriber.
+    fn apply_batch(&self, entries: &[(u64, &[u8])]) -> Result<Vec<Vec<u8>>, MachineError> {
         let mut next = State::clone(&self.state.load());
-        let applied = next.apply(index, &proposal);
-        let at = next.newest_time();
+        let (mut replies, mut events) = (Vec::new(), Vec::new());
+        for &(index, entry) in entries {
+            let failed = |error: &dyn std::error::Error| MachineError::at(index, &with_causes(error));
+            let proposal = Proposal::from_bytes(entry).map_err(|error| failed(&error))?;
+            let applied = next.apply(index, &proposal);
+            events.push((index, next.newest_time(), applied.events));
+            let reply = Reply {
+                index,
+                results: applied.results,
+                repeated: applied.repeated,
+            };
+            replies.push(rmp_serde::to_vec(&reply).map_err(|error| failed(&error))?);
+        }
+        let newest = next.index();
         self.state.store(Arc::new(next));
-        self.ring().push(index, at, applied.events);
-        self.applied.send_replace(index);
-        let reply = Reply {
-            index,
-            results: applied.results,
-            repeated: applied.repeated,
-        };
-        rmp_serde::to_vec(&reply)
-            .map_err(|error| MachineError(format!("the answer cannot be encoded: {error}")))
+        let mut ring = self.ring();
+        for (index, at, events) in events {
+            ring.push(index, at, events);
+        }
+        drop(ring);
+        self.applied.send_replace(newest);
+        Ok(replies)
     }
 
     fn snapshot(&self) -> Frozen {
@@ -187,6 +202,18 @@ mod tests {
         assert!(
             matches!(machine.since(0, &Interest::default()), Since::Events { upto: 5, events } if events.len() == 1)
         );
+    }
+
+    #[test]
+    fn a_batch_gives_the_same_state_replies_and_events_as_single_entries() {
+        let (single, batched) = (StateMachine::new(), StateMachine::new());
+        let (one, three) = (network("one"), network("three"));
+        let replies = [single.apply(5, &one).unwrap(), single.apply(7, &three).unwrap()];
+        assert_eq!(batched.apply_batch(&[(5, &one), (7, &three)]).unwrap(), replies);
+        assert_eq!(batched.state(), single.state());
+        assert_eq!(*batched.applied().borrow(), 7);
+        let all = Interest::default();
+        assert_eq!(batched.since(5, &all), single.since(5, &all));
     }
 
     #[test]

@@ -348,8 +348,14 @@ impl RaftHandle {
 
     /// Returns the number of reachable voters, including this manager, and the total number of voters.
     pub(crate) fn reach(&self) -> (usize, usize) {
-        let metrics = self.inner.raft.metrics().borrow_watched().clone();
-        let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
+        let stored = self
+            .inner
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        let voters: Vec<u64> = stored.membership().voter_ids().collect();
         let reachable = voters.iter().filter(|id| self.is_reachable(**id)).count();
         (reachable, voters.len())
     }

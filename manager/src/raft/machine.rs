@@ -20,6 +20,15 @@ pub trait Machine: Send + Sync + 'static {
     /// version cannot interpret the entry, and stops the manager.
     fn apply(&self, index: u64, entry: &[u8]) -> Result<Vec<u8>, MachineError>;
 
+    /// Applies consecutive entries and returns their replies. Readers need not see the states in between.
+    fn apply_batch(&self, entries: &[(u64, &[u8])]) -> Result<Vec<Vec<u8>>, MachineError> {
+        let apply = |&(index, entry)| {
+            self.apply(index, entry)
+                .map_err(|error| MachineError::at(index, &error))
+        };
+        entries.iter().map(apply).collect()
+    }
+
     /// Takes a cheap, consistent copy of the state and returns a closure that encodes it later.
     fn snapshot(&self) -> Frozen;
 
@@ -34,6 +43,13 @@ pub trait Machine: Send + Sync + 'static {
 /// interpret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineError(pub String);
+
+impl MachineError {
+    /// Returns an error that names the entry at fault.
+    pub(crate) fn at(index: u64, error: &dyn fmt::Display) -> Self {
+        Self(format!("entry {index}: {error}"))
+    }
+}
 
 impl fmt::Display for MachineError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

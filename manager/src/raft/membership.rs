@@ -62,8 +62,14 @@ type Changed = Result<(), RaftError<Types, ClientWriteError<Types>>>;
 impl RaftHandle {
     /// Returns this manager's view of the membership.
     pub fn members(&self) -> Members {
-        let metrics = self.inner.raft.metrics().borrow_watched().clone();
-        let membership = metrics.membership_config.membership();
+        let stored = self
+            .inner
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        let membership = stored.membership();
         let known = |id: u64| membership.get_node(&id).cloned();
         Members {
             voters: membership.voter_ids().filter_map(known).collect(),

@@ -177,7 +177,7 @@ fn spawn(handle: &RaftHandle, task: impl Future<Output = ()> + Send + 'static) {
 async fn watch_leadership(raft: Raft, me: u64, leadership: watch::Sender<Leadership>) {
     let mut metrics = raft.metrics();
     loop {
-        let now = Leadership::read(&metrics.borrow_watched().clone(), me);
+        let now = Leadership::read(&metrics.borrow_watched(), me);
         leadership.send_if_modified(|last| {
             let changed = *last != now;
             *last = now;

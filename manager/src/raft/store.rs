@@ -19,6 +19,9 @@ use super::types::{Entry, LogId, Payload, Reply, SnapshotMeta, StoredMembership,
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, Stored>;
 
+/// Maximum number of entries applied as one batch. Their replies wait for the whole batch.
+const BATCH_ENTRIES: usize = 64;
+
 /// The state machine's progress.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Applied {
@@ -63,28 +66,34 @@ impl MachineStore {
         self.applied.borrow().last
     }
 
-    fn apply_one(&mut self, entry: Entry) -> io::Result<Reply> {
-        let log_id = entry.log_id;
-        let mut bytes = 0;
-        let reply = match entry.payload {
-            Payload::Blank => Reply::default(),
-            // An empty command is a no-op entry that restarts stalled replication.
-            Payload::Normal(command) if command.0.is_empty() => Reply::default(),
-            Payload::Normal(command) => {
-                bytes = command.0.len() as u64;
-                let answer = self.machine.apply(log_id.index, &command.0);
-                Reply(answer.map_err(|e| io::Error::other(format!("entry {}: {e}", log_id.index)))?)
+    /// Applies consecutive entries and returns one reply for each.
+    fn apply_batch(&mut self, entries: &[Entry]) -> io::Result<Vec<Reply>> {
+        let commands: Vec<(u64, &[u8])> = entries.iter().filter_map(command_of).collect();
+        let mut replies = Vec::new();
+        if !commands.is_empty() {
+            replies = self.machine.apply_batch(&commands).map_err(io::Error::other)?;
+        }
+        for entry in entries {
+            if let Payload::Membership(membership) = &entry.payload {
+                self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
             }
-            Payload::Membership(membership) => {
-                self.membership = StoredMembership::new(Some(log_id), membership);
-                Reply::default()
-            }
-        };
+        }
         self.applied.send_modify(|applied| {
-            applied.last = Some(log_id);
-            applied.since_snapshot_bytes += bytes;
+            applied.last = entries.last().map(|entry| entry.log_id).or(applied.last);
+            applied.since_snapshot_bytes += commands.iter().map(|(_, bytes)| bytes.len() as u64).sum::<u64>();
         });
-        Ok(reply)
+        let mut replies = replies.into_iter();
+        let reply = |entry| Reply(command_of(entry).and_then(|_| replies.next()).unwrap_or_default());
+        Ok(entries.iter().map(reply).collect())
+    }
+}
+
+/// Returns the index and bytes of an entry that is meant for the machine. An empty command is not: it is the
+/// no-op that restarts stalled replication.
+fn command_of(entry: &Entry) -> Option<(u64, &[u8])> {
+    match &entry.payload {
+        Payload::Normal(command) if !command.0.is_empty() => Some((entry.log_id.index, &command.0)),
+        _ => None,
     }
 }
 
@@ -153,14 +162,18 @@ impl RaftStateMachine<Types> for MachineStore {
         Ok((self.last(), self.membership.clone()))
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
+    async fn apply<Strm>(&mut self, entries: Strm) -> io::Result<()>
     where
         Strm: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        while let Some((entry, responder)) = entries.try_next().await? {
-            let reply = self.apply_one(entry)?;
-            if let Some(responder) = responder {
-                responder.send(reply);
+        let mut batches = entries.try_ready_chunks(BATCH_ENTRIES);
+        while let Some(batch) = batches.try_next().await.map_err(|error| error.1)? {
+            let (entries, responders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let replies = self.apply_batch(&entries)?;
+            for (responder, reply) in responders.into_iter().zip(replies) {
+                if let Some(responder) = responder {
+                    responder.send(reply);
+                }
             }
         }
         Ok(())
@@ -234,7 +247,7 @@ mod tests {
             log_id: log_id(1, 5),
             payload: Payload::Blank,
         };
-        store.apply_one(entry).unwrap();
+        store.apply_batch(&[entry]).unwrap();
         let mut slow_build = store.get_snapshot_builder().await;
 
         let installed = SnapshotMeta {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use shoal_core::state::{Change, Group, Proposal};
 use shoal_proto::id::{NodeId, TaskId};
 use shoal_proto::object::{Actor, Cause};
-use shoal_proto::task::TaskStatus;
+use shoal_proto::task::{TaskState, TaskStatus};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -33,6 +33,14 @@ pub(crate) struct Report {
     pub(crate) node: NodeId,
     pub(crate) task: TaskId,
     pub(crate) status: TaskStatus,
+}
+
+impl Report {
+    /// Returns whether `earlier` need not be written, because the task has started since it was ready.
+    fn supersedes(&self, earlier: &Self) -> bool {
+        (earlier.status.state, self.status.state) == (TaskState::Ready, TaskState::Running)
+            && earlier.status.epoch == self.status.epoch
+    }
 }
 
 /// The sending side of the queue, shared by all sessions.
@@ -72,12 +80,13 @@ async fn drain(mut waiting: mpsc::Receiver<Report>, raft: &RaftHandle, leader: &
 }
 
 /// Takes the first report of each task, because a proposal may change an object only once. Later reports of
-/// the same task stay queued, in order.
+/// the same task supersede it or stay queued, in order.
 fn next_batch(held: &mut Vec<Report>) -> BTreeMap<TaskId, Report> {
     let mut batch = BTreeMap::new();
     let mut later = Vec::new();
     for report in held.drain(..) {
         match batch.entry(report.task) {
+            Entry::Occupied(mut first) if report.supersedes(first.get()) => drop(first.insert(report)),
             Entry::Occupied(_) => later.push(report),
             Entry::Vacant(place) => {
                 place.insert(report);
@@ -152,6 +161,17 @@ mod tests {
             task: TaskId::new(now, task),
             status,
         }
+    }
+
+    #[test]
+    fn a_running_report_supersedes_a_queued_ready_report() {
+        let mut held = vec![report(1, TaskState::Ready), report(1, TaskState::Running)];
+        let states: Vec<_> = next_batch(&mut held)
+            .values()
+            .map(|report| report.status.state)
+            .collect();
+        assert_eq!(states, [TaskState::Running]);
+        assert!(held.is_empty());
     }
 
     #[test]
