@@ -3,15 +3,17 @@
 //! Each client has its own connection to the leader and repeatedly overwrites its own 256-byte value. For
 //! Shoal the value is a registry credential. Both systems use TLS between members and no TLS for clients.
 
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use futures::future::try_join_all;
 use shoal_ctl::client::Credential;
 
 use crate::etcd::Etcd;
-use crate::managers::Managers;
+use crate::managers::{Managers, on_disk};
 
 const VALUE_BYTES: usize = 256;
 const DURATION: Duration = Duration::from_secs(3);
@@ -21,15 +23,20 @@ pub(crate) struct Arguments {
     /// Numbers of concurrent clients to measure
     #[arg(long, value_delimiter = ',', default_value = "1,64,256")]
     clients: Vec<usize>,
-    /// Delays that strace adds to each fsync, in milliseconds
+    /// Milliseconds to add to each fsync
     #[arg(long, value_delimiter = ',', default_value = "0,2,10")]
     fsync_ms: Vec<u64>,
 }
 
 pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
+    let directory = on_disk()?;
+    let slow_fsync = build_slow_fsync(directory.path())?;
     println!("added to fsync  clients  etcd per s  Shoal per s  ratio");
     for delay_ms in &arguments.fsync_ms {
-        let wrapper = slow_fsync(*delay_ms);
+        let wrapper = match delay_ms {
+            0 => String::new(),
+            _ => format!("{} {delay_ms}", slow_fsync.display()),
+        };
         let (etcd, managers) = (Etcd::form(&wrapper)?, Managers::form(&wrapper).await?);
         for clients in &arguments.clients {
             let connections = try_join_all((0..*clients).map(|_| etcd.client())).await?;
@@ -59,15 +66,16 @@ pub(crate) async fn measure(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Returns a command prefix that delays each fsync. It uses strace because `LD_PRELOAD` has no effect on
-/// etcd, which is written in Go.
-fn slow_fsync(delay_ms: u64) -> String {
-    match delay_ms {
-        0 => String::new(),
-        _ => format!(
-            "strace -f --seccomp-bpf -o /dev/null -e trace=fsync,fdatasync -e inject=fsync,fdatasync:delay_exit={delay_ms}000"
-        ),
-    }
+/// Compiles the program that delays another program's syncs into `directory`.
+fn build_slow_fsync(directory: &Path) -> Result<PathBuf> {
+    let (source, program) = (directory.join("slow_fsync.c"), directory.join("slow_fsync"));
+    std::fs::write(&source, include_str!("slow_fsync.c"))?;
+    let status = Command::new("cc")
+        .args(["-O2", "-pthread", "-o"])
+        .args([&program, &source])
+        .status()?;
+    ensure!(status.success(), "cannot compile slow_fsync.c");
+    Ok(program)
 }
 
 /// Returns the total writes per second of all clients.
